@@ -1,4 +1,5 @@
 # Runs the steps that `.ci/run` lists. At the end, prints their times, and then the output of each failed one.
+# shellcheck shell=bash
 
 records=$(mktemp -d)
 failed=$records/failed
@@ -46,7 +47,7 @@ finish() {
             # For the Rust tests, repeat only the failures.
             sed -n '/^failures:$/,/^test result:/p; /^error: [0-9]* targets\? failed/,$p' "$records/$name.log" | grep '' || cat "$records/$name.log"
         done
-        echo "FAILED:" $(<"$failed")
+        echo "FAILED: $(xargs <"$failed")"
         status=1
     elif [ "$status" = 0 ]; then
         unchecked=$(grep -h '^NOT CHECKED' "$records"/*.log) || true

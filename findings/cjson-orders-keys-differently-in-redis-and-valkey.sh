@@ -14,7 +14,7 @@ for package in redis-server=8.8.0 valkey-server=9.1.0; do
     name=${package%-*}
     micromamba create --yes --quiet --prefix "$PWD/$name" --channel conda-forge "$package" >/dev/null
     "$name/bin/$name-server" --port 0 --unixsocket "$name.socket" --save '' >/dev/null &
-    for _ in {1..100}; do [ -S "$name.socket" ] && break || sleep 0.1; done
+    for _ in {1..100}; do [ -S "$name.socket" ] && break; sleep 0.1; done
 done
 call() { redis/bin/redis-cli -s "$1.socket" "${@:2}"; }
 

@@ -13,7 +13,7 @@ micromamba create --yes --quiet --prefix "$PWD/kvrocks" --channel conda-forge kv
 micromamba create --yes --quiet --prefix "$PWD/redis" --channel conda-forge redis-server=8.8.0 >/dev/null
 redis/bin/redis-server --port 0 --unixsocket Redis --save '' >/dev/null &
 kvrocks/bin/kvrocks --dir "$PWD/data" --unixsocket "$PWD/Kvrocks" --workers 1 >/dev/null &
-for _ in {1..300}; do [ -S Redis ] && [ -S Kvrocks ] && break || sleep 0.1; done
+for _ in {1..300}; do [ -S Redis ] && [ -S Kvrocks ] && break; sleep 0.1; done
 call() { redis/bin/redis-cli -s "$server" "$@"; }
 
 found() { call "$@" | grep -cx 2-1 || true; }

@@ -14,7 +14,7 @@ micromamba create --yes --quiet --prefix "$PWD/redis" --channel conda-forge redi
 call() { redis/bin/redis-cli -s socket "$@" 2>&1; }
 start() {
     redis/bin/redis-server --port 0 --unixsocket socket --save '' --appendonly yes >/dev/null &
-    for _ in {1..100}; do [ "$(call PING)" = PONG ] && break || sleep 0.1; done
+    for _ in {1..100}; do [ "$(call PING)" = PONG ] && break; sleep 0.1; done
 }
 
 start
@@ -23,7 +23,7 @@ start
     call XCFGSET jobs IDMP-DURATION 5
     call XADD jobs IDMP shop order-17 '*' task print
     call BGREWRITEAOF
-    for _ in {1..100}; do call INFO persistence | grep -q aof_rewrite_in_progress:0 && break || sleep 0.1; done
+    for _ in {1..100}; do call INFO persistence | grep -q aof_rewrite_in_progress:0 && break; sleep 0.1; done
     call XADD jobs IDMP shop order-17 '*' task print
 } >/dev/null
 before=$(call XLEN jobs)

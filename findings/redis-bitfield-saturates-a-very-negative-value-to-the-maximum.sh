@@ -11,7 +11,7 @@ cd "$(mktemp -d)"
 trap 'kill $(jobs -p) 2>/dev/null; wait; rm -rf "$PWD"' EXIT
 micromamba create --yes --quiet --prefix "$PWD/redis" --channel conda-forge redis-server=8.8.0 >/dev/null
 redis/bin/redis-server --port 0 --unixsocket socket --save '' >/dev/null &
-for _ in {1..100}; do [ -S socket ] && break || sleep 0.1; done
+for _ in {1..100}; do [ -S socket ] && break; sleep 0.1; done
 
 seen=$(for value in -9223372036854775792 -9223372036854775793; do
     echo "$value: $(redis/bin/redis-cli -s socket BITFIELD level OVERFLOW SAT SET i5 0 $value GET i5 0 | tail -1)"

@@ -13,7 +13,7 @@ micromamba create --yes --quiet --prefix "$PWD/redis" --channel conda-forge redi
 redis/bin/redis-server --bind 127.0.0.1 --port 26391 --unixsocket master --save '' --repl-diskless-sync-delay 0 >/dev/null &
 redis/bin/redis-server --port 0 --unixsocket replica --save '' --replicaof 127.0.0.1 26391 >/dev/null &
 call() { redis/bin/redis-cli -s "$@" 2>&1; }
-for _ in {1..200}; do call replica INFO replication | grep -q master_link_status:up && break || sleep 0.1; done
+for _ in {1..200}; do call replica INFO replication | grep -q master_link_status:up && break; sleep 0.1; done
 
 call master >/dev/null <<'END'
 XGROUP CREATE jobs workers 0 MKSTREAM

@@ -11,7 +11,7 @@ cd "$(mktemp -d)"
 trap 'kill $(jobs -p) 2>/dev/null; wait; rm -rf "$PWD"' EXIT
 micromamba create --yes --quiet --prefix "$PWD/redis" --channel conda-forge redis-server=8.8.0 >/dev/null
 redis/bin/redis-server --port 0 --unixsocket socket --save '' >/dev/null &
-for _ in {1..100}; do [ -S socket ] && break || sleep 0.1; done
+for _ in {1..100}; do [ -S socket ] && break; sleep 0.1; done
 call() { redis/bin/redis-cli -s socket "$@"; }
 
 {
