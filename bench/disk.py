@@ -11,8 +11,8 @@ import select
 import statistics
 import time
 
+from cgroup import MIB, Group
 from cluster import TOOLS, Cluster, Connection, encode, eventually, progress, run
-from memory import MIB, Group
 from pages import markdown
 from rates import usage
 from workloads import MILLION, Target

@@ -8,8 +8,8 @@ import statistics
 
 import rates
 from cluster import PATIENT, Cluster, progress, run
-from large_index import VECTOR_FIELD, knn, memory_bytes, pipelined, start, vector
 from pages import NO_FIGURE, Missed, markdown
+from vectors import VECTOR_FIELD, knn, memory_bytes, pipelined, start, vector
 from workloads import Target
 
 DOCUMENTS = 100_000

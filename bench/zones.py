@@ -1,28 +1,23 @@
-#!/usr/bin/env python3
 """Counts the cross-zone round trips per request, through the proxy and in etcd. Needs root.
 
 The clients and the proxy are in server 1's zone. Leadership starts there, and then moves to server 2.
 The run fails if a median exceeds its target by more than a quarter of a round trip.
 """
 
-import argparse
 import contextlib
 import http.client
 import itertools
 import json
-import pathlib
 import queue
 import socket
 import statistics
-import sys
 import time
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parent.parent / "testing/system"))
-
 import etcd
-from cluster import SERVERS, ClusterOnMachines, Connection, Programs, argument_parser, encode, eventually, install
-from cluster import keep_data_in_memory, print_header, print_row, progress, run_isolated, wait_for
-from faults import APPLICATION, HOSTS, Network, in_background
+from cluster import SERVERS, Connection, Programs, encode, eventually, install, progress, wait_for
+from faults import APPLICATION, HOSTS, ClusterOnMachines, Network, in_background
+from isolation import isolated
+from pages import Missed, markdown
 
 PORT, ETCD_PORT, HOME = 7001, 2379, 1
 LEADERS = {"near": HOME, "far": 2}
@@ -180,32 +175,18 @@ def trial(options):
     trips = {title: {} for title in ROWS}
     for title, column, seconds in itertools.chain(measure_pontoon(network, options.pontoon), measure_etcd(network)):
         trips[title][column] = seconds / (2 * delay)
-    print(json.dumps(trips))
+    return trips
 
 
-def main():
-    arguments = argument_parser(__doc__)
-    arguments.add_argument("--delay-ms", type=float, default=20, help="the one-way delay (default: %(default)s)")
-    arguments.add_argument("--any-time", action="store_true", help="for a busy machine or a debug build: don't fail on a missed target")
-    arguments.add_argument("--trial", action="store_true", help=argparse.SUPPRESS)
-    options = arguments.parse_args()
-    if options.trial:
-        # Exclude fsync time, which would distort the round-trip count.
-        keep_data_in_memory()
-        return trial(options)
+def table(options):
     install("network", "deployment")
-    trips, has_passed = run_isolated("zones", ["--trial"], 600)
-    if not has_passed:
-        sys.exit(1)
-    columns, misses = [*LEADERS, *(f"etcd, {place}" for place in LEADERS)], []
-    print_header("round trips", *columns, "targets")
+    # Keep the data in memory, because fsync time would distort the round-trip count.
+    trips = isolated(lambda: trial(options), 600, in_memory=True)
+    columns, rows, is_missed = [*LEADERS, *(f"etcd, {place}" for place in LEADERS)], [], False
     for title, (_, *targets) in ROWS.items():
-        row = trips[title]
-        print_row(title, *(f"{row[column]:.2f}" if column in row else "-" for column in columns), ", ".join(map(str, targets)))
-        misses += [f"{title}, {place}" for place, target in zip(LEADERS, targets) if row[place] > target + TOLERANCE]
-    if misses and not options.any_time:
-        sys.exit(f"missed: {'; '.join(misses)}")
-
-
-if __name__ == "__main__":
-    main()
+        cells = {column: f"{trips[title][column]:.2f}" if column in trips[title] else "-" for column in columns}
+        rows.append({"round trips": title, **cells, "targets": ", ".join(map(str, targets))})
+        is_missed |= any(trips[title][place] > target + TOLERANCE for place, target in zip(LEADERS, targets))
+    if is_missed and not options.short:
+        raise Missed(markdown(rows))
+    return markdown(rows)
