@@ -2,7 +2,7 @@
 //!
 //! `compatibility/<level>.tgz` has a data directory, a backup and an archive of the version that
 //! introduced this feature level. `<level>-shards.tgz` has the same from a cluster that has split,
-//! and its archive is encrypted. `PONTOON_UPDATE=1 cargo test -p pontoon-cli compatibility::`
+//! and its archive is encrypted. `PONTOON_UPDATE=1 cargo test --workspace compatibility::`
 //! writes the samples of a new level. Those of a released version never change.
 
 use std::{fs, path::Path, process::Command};

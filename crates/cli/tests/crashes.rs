@@ -93,7 +93,7 @@ async fn a_server_that_caught_up_by_snapshot_completes_a_majority() {
     block_in_place(|| cluster.assert_states_equal());
 }
 
-/// `PONTOON_KILLS=20 cargo test --release -p pontoon-cli outage -- --nocapture`
+/// `PONTOON_KILLS=20 cargo test --release --workspace outage -- --nocapture`
 /// prints the times.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_median_outage_after_a_leader_crash_is_short() {

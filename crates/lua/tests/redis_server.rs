@@ -7,7 +7,7 @@ use pontoon_random::Rng;
 
 use crate::common::{data::Data, files, run, server::Server, show};
 
-/// After adding a script, `PONTOON_WRITE_REPLIES=1 cargo test -p pontoon-lua redis_server::`
+/// After adding a script, `PONTOON_WRITE_REPLIES=1 cargo test --workspace redis_server::`
 /// writes its reply into the file.
 #[test]
 fn the_recorded_replies_match_redis() {

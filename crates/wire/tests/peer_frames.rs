@@ -160,7 +160,7 @@ fn reseal(header: &mut [u8]) {
 
 /// `compatibility/protocol-<version>` has a Hello and frames, as the first build with this
 /// version of the peer protocol sends them. That of a released version never changes. This writes
-/// the file of a new version: `PONTOON_UPDATE=1 cargo test -p pontoon-wire peer_frames::`.
+/// the file of a new version: `PONTOON_UPDATE=1 cargo test --workspace peer_frames::`.
 #[test]
 fn frames_from_earlier_versions_are_understood() {
     const FRAMES: usize = 40;

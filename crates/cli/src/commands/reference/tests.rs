@@ -11,7 +11,7 @@ use pontoon_kv::{Setting, Unit};
 
 use crate::args::{Cli, help::HEADINGS};
 
-const UPDATE: &str = "PONTOON_UPDATE=1 cargo test -p pontoon-cli the_reference_pages_are_current";
+const UPDATE: &str = "PONTOON_UPDATE=1 cargo test --workspace the_reference_pages_are_current";
 
 const CLI_INTRODUCTION: &str = "\
 # Command-line reference
