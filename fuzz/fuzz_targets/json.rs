@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| pontoon_swarm::fuzz::json(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| pontoon_fuzz::record(pontoon_swarm::fuzz::json(data)));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| pontoon_lua::fuzz::script(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| pontoon_fuzz::record(pontoon_swarm::fuzz::script(data)));

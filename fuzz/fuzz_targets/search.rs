@@ -1,6 +1,3 @@
 #![no_main]
 
-#[path = "../../crates/search/tests/mutations/target.rs"]
-mod target;
-
-libfuzzer_sys::fuzz_target!(|data: &[u8]| target::check(data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| pontoon_fuzz::record(pontoon_swarm::fuzz::search(data)));

@@ -69,8 +69,6 @@
 mod bounds;
 mod engine;
 mod flags;
-#[cfg(feature = "fuzz")]
-pub mod fuzz;
 mod libraries;
 mod number;
 mod value;

@@ -3,6 +3,5 @@
 mod aggregate;
 mod language;
 mod memory;
-mod mutations;
 mod planner;
 mod results;

@@ -185,3 +185,16 @@ fn unindexed_documents_count_toward_the_memory_of_a_query() {
     assert_eq!(index.search("* NOCONTENT"), "1: 1");
     assert!(index.usage.peak_bytes > 100_000);
 }
+
+#[test]
+fn the_deepest_tree_runs_in_half_a_thread_stack() {
+    let query = format!("`{}x{}` DIALECT 2", "(y|x ".repeat(64), ")".repeat(64));
+    let run = move || {
+        let mut index = MemoryIndex::new("t TEXT");
+        index.insert(1, "t x");
+        index.change(2, Some("t x"));
+        assert_eq!(index.search(&format!("{query} NOCONTENT")), "2: 1 2");
+        assert_eq!(index.aggregate(&format!("{query} GROUPBY 0 REDUCE COUNT 0 AS n")), "1: {n 2}");
+    };
+    std::thread::Builder::new().stack_size(1 << 20).spawn(run).unwrap().join().unwrap();
+}

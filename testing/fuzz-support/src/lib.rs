@@ -1,7 +1,7 @@
 //! Runs the fuzz targets on a stable toolchain, as ordinary tests.
 //!
 //! Each parser has an entry point that accepts any bytes and panics if the parser breaks a promise:
-//! `pontoon_kv::fuzz`, `pontoon_swarm::fuzz`, `pontoon_wire::fuzz`, `pontoon_lua::fuzz` and
+//! `pontoon_kv::fuzz`, `pontoon_swarm::fuzz`, `pontoon_wire::fuzz` and
 //! `pontoon_storage::log::fuzz`, behind the feature `fuzz`. The programs in `fuzz/` call them from
 //! libFuzzer, which searches for hours. [`Target::run`] tries random mutations of valid input for a
 //! second. Both start from `fuzz/corpus/<target>`.

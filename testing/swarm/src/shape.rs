@@ -109,7 +109,7 @@ impl Shape {
             Target::Machine if rng.chance(0.6) => wide.narrow(rng),
             Target::Machine => wide.with_slots(rng).with_quotas(rng),
             Target::Server => wide.heavy(rng),
-            Target::Fuzzer => wide.hostile(),
+            Target::Fuzzer => wide.hostile(rng),
             _ => wide,
         }
     }
@@ -251,7 +251,7 @@ impl Shape {
     }
 
     /// Turns a shape into one in which a few hundred choices can reach any command and any limit.
-    fn hostile(mut self) -> Shape {
+    fn hostile(mut self, rng: &mut Rng) -> Shape {
         self.commands
             .0
             .extend(Syntax::all().iter().filter(|syntax| !["connection", SEARCH].contains(&syntax.family)));
@@ -263,12 +263,14 @@ impl Shape {
             ..Limits::DEFAULT
         };
         Shape {
-            mixes_types: true,
+            // With shared keys, most commands end with `WRONGTYPE`.
+            mixes_types: rng.one_in(4),
+            types: [&TYPES[..], &[JSON]].concat(),
             keys: self.keys.min(4),
             members: self.members.min(8),
             repeats_max: 3,
             special: 0.3,
-            malformed: 0.4,
+            malformed: *rng.pick(&[0.05, 0.1, 0.4]),
             programs: 0.1,
             limits,
             ..self

@@ -4,13 +4,52 @@ use bytes::{Bytes, BytesMut};
 use pontoon_fuzz_support::Target;
 use pontoon_kv::{Command, Database, Reply};
 use pontoon_resp::{Parsed, RequestLimits, RequestParser};
-use pontoon_swarm::{Rng, Run, Shape, fuzz};
+use pontoon_swarm::{
+    Rng, Run, Shape,
+    fuzz::{self, Tally},
+};
 
 #[test]
 fn all_commands() {
-    let examples = [1, 2, 3, 4].map(|seed| Rng::new(seed).bytes(1_000));
     // `LCS` fills a table of up to 64 MiB.
-    Target { name: "command", check: fuzz::command, held_bytes_max: 80 << 20 }.run(&examples);
+    Target { name: "command", check: |data| _ = fuzz::command(data), held_bytes_max: 80 << 20 }
+        .run(&examples(fuzz::command));
+}
+
+#[test]
+fn documents_and_paths() {
+    Target { name: "json", check: |data| _ = fuzz::json(data), held_bytes_max: 80 << 20 }
+        .run(&examples(fuzz::json));
+}
+
+#[test]
+fn indexes_and_queries() {
+    Target { name: "search", check: |data| _ = fuzz::search(data), held_bytes_max: 16 << 20 }
+        .run(&examples(fuzz::search));
+}
+
+#[test]
+fn scripts() {
+    Target { name: "script", check: |data| _ = fuzz::script(data), held_bytes_max: 32 << 20 }
+        .run(&examples(fuzz::script));
+}
+
+#[test]
+fn the_script_grammar_has_every_library_function() {
+    const LIST: &str = "EVAL \"local names = {} \
+        local function visit(prefix, library) for name, value in pairs(library) do \
+            if type(value) == 'function' then table.insert(names, prefix .. name) \
+            elseif type(value) == 'table' and name ~= '_G' and name ~= 'server' then visit(name .. '.', value) end \
+        end end \
+        visit('', _G) return table.concat(names, ' ')\" 0";
+    let mut run = Run::new(Shape::draw(0, pontoon_swarm::Target::Fuzzer));
+    let reply = run.execute(&Command::parse(Database::FIRST, &split(LIST)).unwrap(), false);
+    let Reply::Bytes(names) = reply else { panic!("{reply:?}") };
+    let mut names = Vec::from_iter(str::from_utf8(&names).unwrap().split(' '));
+    assert!(names.len() > 100, "{names:?}");
+    let words = Vec::from_iter(include_str!("../src/run/fuzz/script.txt").split([' ', ',', '<', '\n']));
+    names.retain(|name| !words.contains(name));
+    assert!(names.is_empty(), "add calls of {names:?} to script.txt");
 }
 
 /// A member without its end, or with a length that is too large, is an error.
@@ -38,17 +77,14 @@ fn redis_values() {
     Target { name: "redis_value", check: fuzz::redis_value, held_bytes_max: 16 << 20 }.run(&examples);
 }
 
-#[test]
-fn documents_and_paths() {
-    let examples = [
-        [r#"{"a":[1,2.5,{"a":"x\"]"}],"b":true,"a\u00e9":null}"#, "$..a", r#"{"a":null,"c":[1e2]}"#],
-        [r#"[{"n":1,"s":"ab"},{"n":2},[3],4]"#, r#"$[?(@.n>=$[0].n&&(@.s=~"^a+"||@.n!=1))].*"#, "2"],
-        [r#"[[1,2],"s",false,{},-7]"#, "[-4:4:2]", r#""\n""#],
-        [r#"{"a":{"b":[0,1]},"b":1,"b":[2]}"#, "$['a'].b[0,-1,0]", "-0"],
-        ["[1,[2],3,4]", "$", "[2]"],
-    ];
-    let examples = examples.map(|lines| lines.join("\n").into_bytes());
-    Target { name: "json", check: fuzz::json, held_bytes_max: 80 << 20 }.run(&examples);
+/// Returns random inputs for a structured target, after checking that most of their calls succeed.
+fn examples(target: fn(&[u8]) -> Tally) -> [Vec<u8>; 4] {
+    let (examples, mut tally) = ([1, 2, 3, 4].map(|seed| Rng::new(seed).bytes(400)), Tally::default());
+    for example in &examples {
+        tally += target(example);
+    }
+    assert!(2 * tally.succeeded > tally.attempted, "most calls fail: {tally:?}");
+    examples
 }
 
 /// Splits a line into words, as `redis-cli` does.

@@ -6,24 +6,60 @@
 //! - A read has the same reply in the log and on a view.
 //! - A command that fails changes no record.
 //! - A prefetch may end after any number of records.
+//!
+//! The structured targets use their input as a generator's random numbers, so it isn't readable.
+//! Set `PONTOON_FUZZ_TRACE=1` to print the commands or scripts that an input stands for.
+
+mod json;
+mod language;
+mod script;
+mod search;
+
+use std::{fmt, ops::AddAssign, sync::LazyLock};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Change, Command, CommandError, Database, Limits, Machine, MemStore, Proposal, Reader, Reply,
+    Applied, Change, Command, Database, Limits, Machine, MemStore, Proposal, Reader, Reply,
     fuzz::{free_all, user_change},
     rdb::{self, Malformed, Record, Version},
     registry::Categories,
 };
+use pontoon_random::setting;
 
-use super::{CALL, Run};
+pub use self::{json::json, script::script, search::search};
+use super::{CALL, Run, reports_bug};
 use crate::{Rng, Shape, Target, generator::LIBRARY};
 
 /// First byte of the store keys after the applied record and the sessions (`docs/formats.md`).
 const DATA: u8 = 2;
 
+/// The number of commands or Lua library calls that an input generated. Setup and the repetitions
+/// that check a result don't count.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Tally {
+    /// All calls, including the invalid ones.
+    pub attempted: u64,
+    /// Calls that got past every parser and returned no error.
+    pub succeeded: u64,
+}
+
+impl Tally {
+    fn count(&mut self, reply: &Reply) {
+        *self += Tally { attempted: 1, succeeded: u64::from(!matches!(reply, Reply::Error(_))) };
+    }
+}
+
+impl AddAssign for Tally {
+    fn add_assign(&mut self, other: Tally) {
+        self.attempted += other.attempted;
+        self.succeeded += other.succeeded;
+    }
+}
+
 /// Executes the requests that the generator draws if these bytes are its random numbers.
-pub fn command(data: &[u8]) {
-    let Some((seed, choices)) = data.split_first() else { return };
+pub fn command(data: &[u8]) -> Tally {
+    let mut tally = Tally::default();
+    let Some((seed, choices)) = data.split_first() else { return tally };
     let mut run = Run::new(Shape::draw((*seed).into(), Target::Fuzzer));
     run.generator.rng = Rng::with_choices(choices);
     execute(&mut run, &[b"FUNCTION", b"LOAD", LIBRARY.as_bytes()]);
@@ -38,21 +74,29 @@ pub fn command(data: &[u8]) {
             }
             1 => {
                 let Ok(import) = Command::parse(Database::FIRST, &run.generator.import()) else { continue };
-                is_modeled &= has_error(&check(&mut run, &import, Run::write));
+                let reply = check(&mut run, &import, Run::write);
+                tally.count(&reply);
+                is_modeled &= has_error(&reply);
+            }
+            2 => {
+                let change = Command::parse(Database::FIRST, &run.generator.index_command());
+                tally.count(&check(&mut run, &change.expect("the command exists"), Run::write));
             }
             _ => {
                 let (command, is_well_formed) = run.draw();
-                check(&mut run, &command, |run, command| match is_modeled {
+                let reply = check(&mut run, &command, |run, command| match is_modeled {
                     true => run.execute(command, is_well_formed),
                     false => run.write(command),
                 });
+                match (command.name(), &reply) {
+                    ("batch", Reply::Array(replies)) => replies.iter().for_each(|reply| tally.count(reply)),
+                    _ => tally.count(&reply),
+                }
             }
         }
     }
-    // The states of two replicas are always compared once the run is over.
-    run.requests = run.generator.shape.requests_max;
-    run.replicate(&mut reopen(&MemStore::new()));
-    free_all(&mut run.machine);
+    finish(&mut run);
+    tally
 }
 
 /// Restores a payload with these bytes and a valid checksum. Then uses the bytes as a HyperLogLog,
@@ -81,49 +125,6 @@ pub fn redis_value(data: &[u8]) {
     let _ = read_file(&mut Bytes::copy_from_slice(data));
 }
 
-/// Takes three lines as a document, a path and a value, and executes commands with them.
-///
-/// - Exactly the texts that `serde_json` accepts are documents, and they keep their values.
-/// - A document in its head record behaves like one with an entry for each child of its root.
-pub fn json(data: &[u8]) {
-    const COMMANDS: &str = "GET,GET INDENT = $,RESP,TYPE,STRLEN,ARRLEN,OBJLEN,OBJKEYS,ARRINDEX =,SET =,MERGE =,\
-        DEL,CLEAR,TOGGLE,NUMINCRBY =,STRAPPEND =,ARRAPPEND =,ARRINSERT -1 =,ARRPOP 1,ARRTRIM 1 -2";
-    let mut lines = data[..data.len().min(2_000)].splitn(3, |byte| *byte == b'\n');
-    let [document, path, value] = [(); 3].map(|()| lines.next().unwrap_or_default());
-    let limits = Limits { write_steps_max: 1 << 17, ..Limits::DEFAULT };
-    let run = &mut Run::new(Shape { limits, ..Shape::draw(0, Target::Fuzzer) });
-    execute(run, &[b"JSON.SET", b"small", b"$", document]);
-    let parsed = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).ok();
-    let Reply::Bytes(text) = execute(run, &[b"JSON.GET", b"small"]) else {
-        return assert_eq!(parsed(document), None);
-    };
-    assert_eq!(parsed(&text).expect("the text is JSON"), parsed(document).expect("the input is JSON"));
-    // A document keeps its entries when it shrinks.
-    let padding = format!("\"{}\"", "x".repeat(5_000));
-    execute(run, &[b"COPY", b"small", b"large"]);
-    execute(run, &[b"JSON.ARRAPPEND", b"large", b"$", padding.as_bytes()]);
-    execute(run, &[b"JSON.ARRPOP", b"large", b"$"]);
-    if text != "{}"
-        && execute(run, &[b"JSON.SET", b"large", b"$.pad", padding.as_bytes(), b"NX"]) == Reply::Ok
-    {
-        execute(run, &[b"JSON.DEL", b"large", b"$.pad"]);
-    }
-    for line in COMMANDS.split(',') {
-        let line = format!("JSON.{line}");
-        let mut words: Vec<_> =
-            line.split(' ').map(|word| if word == "=" { value } else { word.as_bytes() }).collect();
-        words.splice(1..1, [b"k", path]);
-        let [small, large] = [b"small", b"large"].map(|key| {
-            execute(run, &[b"COPY", key, b"k", b"REPLACE"]);
-            [execute(run, &words), execute(run, &[b"JSON.GET", b"k"])]
-        });
-        if [&small[0], &large[0]].contains(&&CommandError::TOO_MANY_STEPS.into()) {
-            return;
-        }
-        assert_eq!(small, large, "{line}");
-    }
-}
-
 fn read_file(input: &mut Bytes) -> Result<(), Malformed> {
     let version = rdb::read_header(input)?;
     loop {
@@ -137,23 +138,57 @@ fn read_file(input: &mut Bytes) -> Result<(), Malformed> {
     }
 }
 
+/// Starts a run with the default limits, except that expensive commands are stopped early.
+fn start_with_low_budget() -> Run {
+    static SHAPE: LazyLock<Shape> = LazyLock::new(|| Shape {
+        limits: Limits { write_steps_max: 1 << 17, ..Limits::DEFAULT },
+        ..Shape::draw(0, Target::Fuzzer)
+    });
+    Run::new(SHAPE.clone())
+}
+
+/// Checks that a second replica reaches the same state, and that all garbage can be freed.
+fn finish(run: &mut Run) {
+    // The states of two replicas are always compared once the run is over.
+    run.requests = run.generator.shape.requests_max;
+    run.replicate(&mut reopen(&MemStore::new()));
+    free_all(&mut run.machine);
+}
+
+#[expect(clippy::print_stderr, reason = "a trace must survive a crash or a timeout")]
+fn trace(line: fmt::Arguments) {
+    static IS_ENABLED: LazyLock<bool> = LazyLock::new(|| setting("PONTOON_FUZZ_TRACE") == Some(1));
+    if *IS_ENABLED {
+        eprintln!("{line}");
+    }
+}
+
 /// Executes a command that the model doesn't see.
 fn execute(run: &mut Run, words: &[&[u8]]) -> Reply {
+    check(run, &parse(Database::FIRST, words), Run::write)
+}
+
+fn parse(database: Database, words: &[&[u8]]) -> Command {
     let words: Vec<_> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
-    check(run, &Command::parse(Database::FIRST, &words).expect("the command exists"), Run::write)
+    Command::parse(database, &words).expect("the command exists")
 }
 
 /// Calls `write`, which must execute the command in the log, and checks the properties above.
 fn check(run: &mut Run, command: &Command, write: impl FnOnce(&mut Run, &Command) -> Reply) -> Reply {
+    trace(format_args!("> {} {:?}", command.name(), command.args()));
     // Expired keys are removed first, because their removal would look like a change by the
     // command.
-    run.apply(&[]);
+    if run.machine.next_work().is_some() || run.machine.applied().clock.0 != run.clock {
+        run.apply(&[]);
+    }
     let (before, is_idle) = (reopen(run.store()), !run.machine.has_work());
     // While the reaper has expired fields left, their hash has another revision in each entry.
     let may_lag = run.machine.next_work().is_some_and(|next| next.0 <= run.clock + 1);
     let has_revision = command.parts().iter().any(|part| part.name() == "revision");
     let read = (command.is_read() && !(may_lag && has_revision)).then(|| run.read(command));
     let reply = write(run, command);
+    trace(format_args!("{reply:?}"));
+    assert!(!reports_bug(&reply), "{command:?} gets {reply:?}");
     for prefetch in before.prefetches(&run.log[run.log.len() - 1..]) {
         for records_max in [0, 1, 2, 3, 5, 32] {
             prefetch.run_up_to(records_max, before.store(), &before.read_context());
