@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
     process::Stdio,
     sync::{
-        Arc, LazyLock,
+        Arc, LazyLock, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread::{self, JoinHandle},
@@ -33,6 +33,8 @@ fn fail(args: &[&str]) -> String {
 /// A client that increments a counter ten times a second.
 struct Load {
     acknowledged: Arc<AtomicU64>,
+    /// The digest after each write.
+    digests: Arc<Mutex<Vec<String>>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
@@ -40,17 +42,25 @@ struct Load {
 impl Load {
     fn start(port: u16) -> Load {
         let (acknowledged, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
-        let (counter, stopped) = (acknowledged.clone(), stop.clone());
+        let digests = Arc::new(Mutex::new(Vec::new()));
+        let (counter, stopped, taken) = (acknowledged.clone(), stop.clone(), digests.clone());
         let thread = thread::spawn(move || {
             let mut connection = Connection::open(port).unwrap();
             while !stopped.load(Ordering::Relaxed) {
                 if let Reply::Integer(count) = connection.call(&["INCR", "counter"]) {
                     counter.store(count as u64, Ordering::Relaxed);
                 }
+                if let Reply::Status(digest) = connection.call(&["DEBUG", "DIGEST"]) {
+                    taken.lock().unwrap().push(digest.into_owned());
+                }
                 thread::sleep(Duration::from_millis(100));
             }
         });
-        Load { acknowledged, stop, thread: Some(thread) }
+        Load { acknowledged, digests, stop, thread: Some(thread) }
+    }
+
+    fn digests(&self) -> Vec<String> {
+        self.digests.lock().unwrap().clone()
     }
 
     fn acknowledged(&self) -> u64 {
@@ -88,19 +98,15 @@ fn a_backup_under_load_is_consistent_with_its_log_entry() {
     let load = Load::start(cluster.port(1));
     wait_until("the load begins", || load.acknowledged() > 0);
 
-    // Getting a digest at the same entry as the backup can take a few attempts.
+    // A backup can also land on an entry that the load didn't write, such as a keepalive.
     let mut acknowledged = 0;
-    let hash = eventually(|| {
+    wait_until("a backup has the hash of its entry", || {
         acknowledged = load.acknowledged();
-        let digest = thread::scope(|scope| {
-            let digest = scope.spawn(|| cluster.connect(2).call(&["DEBUG", "DIGEST"]));
-            succeed(&["backup", file, "--servers", &servers]);
-            digest.join().unwrap()
-        });
-        let Reply::Status(digest) = digest else { panic!("no digest: {digest:?}") };
-        succeed(&["verify", file]).contains(&*digest).then_some(digest)
+        succeed(&["backup", file, "--servers", &servers]);
+        let (verified, taken) = (succeed(&["verify", file]), load.digests().len());
+        wait_until("the next digest", || load.digests().len() > taken);
+        load.digests().iter().any(|digest| verified.contains(digest))
     });
-    hash.expect("a backup has the hash of its entry");
 
     // A backup that nobody reads stays open, because it's larger than the socket buffers.
     assert!(fs::metadata(file).unwrap().len() > 12 << 20);
