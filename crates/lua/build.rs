@@ -1,12 +1,15 @@
-//! Compiles Lua 5.1.5, whose source is in the crate `lua-src`, with three changes:
+//! Compiles Lua 5.1.5, whose source is in the crate `lua-src`, with four changes:
 //!
 //! - Lua counts the steps of loops inside of single instructions. Their length can depend on a
 //!   script, such as in a comparison of two long strings, so a script could run for hours before it
 //!   reaches its limit of instructions.
+//! - `lua_next` and `lua_pcall` return all of their errors, instead of jumping over their caller.
 //! - Arithmetic gives the same NaN on all CPUs.
 //! - Every byte of a string goes into its hash, as in Redis since 7.0. Stock Lua samples 32 bytes.
 //!
 //! `docs/design/lua.md` compares this with the changes that Redis has made to Lua.
+
+#![expect(clippy::disallowed_macros, clippy::disallowed_methods, reason = "no script runs here")]
 
 use std::{
     env, fs,
@@ -22,14 +25,56 @@ const SOURCES: [&str; 20] = [
 
 /// The thread's number of steps. A step takes about 10 ns, as long as an instruction does. After
 /// much work, the next instruction calls the count hook.
+///
+/// `luai_work` applies at every feature level, so its uses are frozen. The other macros apply only
+/// if `luai_strict` is set, from level 2 on:
+///
+/// - `luai_surcharge` counts further steps.
+/// - `luai_overbudget` checks the budget where the hook can't run, by asking for a byte of memory.
+/// - `luai_findmode` reads only the start of `__mode`, because the collector can't be interrupted.
 const COUNTER: &str = "
 extern __thread size_t luai_worked;
 #define luai_work(n) (luai_worked += (size_t)(n))
 #define luai_countwork(L) { if (luai_worked > 1000 && (L)->hookcount > 1) (L)->hookcount = 1; }
+extern __thread int luai_strict;
+int luai_refused (lua_State *L);
+#define luai_surcharge(n) { if (luai_strict) luai_work(n); }
+#define luai_overbudget(L) (luai_worked > 10000 && luai_strict && luai_refused(L))
+#define luai_findmode(s,c) (luai_strict ? memchr(s, c, strnlen(s, 64)) : strchr(s, c))
 ";
-const COUNTER_DEFINITION: &str = "
+
+/// Functions that are added to Lua. `src/engine/c.rs` documents those that Rust calls.
+const ADDITIONS: &str = r#"
 __thread size_t luai_worked = 0;
+__thread int luai_strict = 0;
 size_t *lua_worked (void) { return &luai_worked; }
+void lua_setstrict (int strict) { luai_strict = strict; }
+void lua_pushabort (lua_State *L) { setnilvalue(L->top); L->top++; }
+void lua_keyerror (lua_State *L) { luaG_runerror(L, "invalid key to " LUA_QL("next")); }
+void lua_memoryerror (lua_State *L) { luaD_throw(L, LUA_ERRMEM); }
+int lua_try (lua_State *L, Pfunc f, void *data) { return luaD_rawrunprotected(L, f, data); }
+int luai_refused (lua_State *L) {
+  void *block = G(L)->frealloc(G(L)->ud, NULL, 0, 1);
+  if (block == NULL) return 1;
+  G(L)->frealloc(G(L)->ud, block, 1, 0);
+  return 0;
+}
+"#;
+
+/// Sets the error of a protected call. The message for a failed error handler needs memory, and
+/// stock Lua allocates it when the call is no longer protected.
+const SET_ERROR: &str = "
+#define LUA_ERRLOST 7
+static void sethandlererror (lua_State *L, void *top) { luaD_seterrorobj(L, LUA_ERRERR, top); }
+static int seterror (lua_State *L, int status, StkId top) {
+  if (status != LUA_ERRERR) luaD_seterrorobj(L, status, top);
+  else if (luaD_rawrunprotected(L, sethandlererror, top) != 0) {
+    setnilvalue(top);
+    L->top = top + 1;
+    return LUA_ERRLOST;
+  }
+  return status;
+}
 ";
 
 /// Lua's arithmetic with the rule of `number::with_same_nan`. The C library of macOS prints no sign
@@ -77,7 +122,7 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
         "luai_work(1); if (ts->tsv.hash != h) continue; luai_work(l>>6);",
     ),
     ("ltable.c", "else n = gnext(n);", 4, "luai_work(1);"),
-    ("ltable.c", "/* find original element */", 1, "int first = i;"),
+    ("ltable.c", "/* find original element */", 1, "int first = i; if (i == -2) return -1;"),
     ("ltable.c", "setnvalue(key, cast_num(i+1));", 1, "luai_work((i - first)>>2);"),
     ("ltable.c", "setobj2s(L, key, key2tval(gnode(t, i)));", 1, "luai_work((i + t->sizearray - first)>>2);"),
     (
@@ -102,6 +147,43 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
     ("lvm.c", "case PCRC: {  /* it was a C function (`precall' called it) */", 1, "luai_countwork(L);"),
     ("lvm.c", "b = luaD_poscall(L, ra);", 1, "luai_countwork(L);"),
     ("lvm.c", "L->top = ra + n;\n        }", 1, "luai_work(b>>2); luai_countwork(L);"),
+    // Errors that are returned.
+    ("lapi.c", "more = luaH_next(L, hvalue(t), L->top - 1);", 1, "if (more < 0) return more;"),
+    ("ldo.c", "#include \"lzio.h\"", 1, SET_ERROR),
+    // Work that feature level 1 doesn't count, or doesn't interrupt.
+    ("ldebug.c", "/* skip lost tail calls */\n  }", 1, "luai_surcharge((L->ci - ci)>>1);"),
+    ("lfunc.c", "GCObject **pp = &L->openupval;", 1, "luai_surcharge((L->top - level)>>4);"),
+    (
+        "llex.c",
+        "void luaX_next (LexState *ls) {",
+        1,
+        "if (luai_overbudget(ls->L)) luaD_throw(ls->L, LUA_ERRMEM);",
+    ),
+    ("lobject.c", "l = strlen(source);", 1, "luai_surcharge(l>>7);"),
+    (
+        "lparser.c",
+        "static int searchvar (FuncState *fs, TString *n) {",
+        1,
+        "luai_surcharge(1 + (fs->nactvar>>3));",
+    ),
+    (
+        "ltable.c",
+        "Node *old = nold+i;",
+        1,
+        "if (i > 0 && luai_overbudget(L)) {
+           luaM_freearray(L, nold, twoto(oldhsize), Node);
+           luaD_throw(L, LUA_ERRMEM);
+         }",
+    ),
+    ("lvm.c", "l += len; ll -= len; r += len; lr -= len;", 1, "luai_surcharge(1);"),
+    ("lvm.c", "luai_numsub(nvalue(ra), nvalue(pstep)));", 1, "if (luai_strict) luai_countwork(L);"),
+];
+
+/// File, text, number of times that it's there, and text to replace it with.
+const REPLACEMENTS: &[(&str, &str, usize, &str)] = &[
+    ("ldo.c", "luaD_seterrorobj(L, status, oldtop);", 1, "status = seterror(L, status, oldtop);"),
+    ("lgc.c", "strchr(svalue(mode),", 2, "luai_findmode(svalue(mode),"),
+    ("ltable.c", r#"luaG_runerror(L, "invalid key to " LUA_QL("next"));"#, 1, "return -2;"),
 ];
 
 fn main() {
@@ -159,15 +241,18 @@ fn source_of_lua(directory: &Path) -> PathBuf {
 }
 
 fn with_changes(name: &str, mut text: String) -> String {
-    for (_, anchor, times, insertion) in INSERTIONS.iter().filter(|(file, ..)| *file == name) {
-        assert_eq!(text.matches(anchor).count(), *times, "{name} has changed: {anchor}");
-        text = text.replace(anchor, &format!("{anchor} {insertion}"));
+    for (changes, keeps_anchor) in [(INSERTIONS, true), (REPLACEMENTS, false)] {
+        for (_, anchor, times, new) in changes.iter().filter(|(file, ..)| *file == name) {
+            assert_eq!(text.matches(anchor).count(), *times, "{name} has changed: {anchor}");
+            let kept = if keeps_anchor { anchor } else { "" };
+            text = text.replace(anchor, &format!("{kept} {new}"));
+        }
     }
     match name {
         "llimits.h" => {
             text.replacen("#include \"lua.h\"\n", &format!("#include \"lua.h\"\n{COUNTER}{ARITHMETIC}"), 1)
         }
-        "lstate.c" => text + COUNTER_DEFINITION,
+        "lstate.c" => text + ADDITIONS,
         _ => text,
     }
 }

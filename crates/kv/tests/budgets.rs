@@ -1,6 +1,6 @@
 //! A write has separate budgets for time and memory, and its error names the one that it exceeds.
 
-use pontoon_kv::{Command, CommandError, Limits, Reply};
+use pontoon_kv::{Command, CommandError, FeatureLevel, Limits, Reply};
 
 use crate::common::*;
 
@@ -145,4 +145,15 @@ fn a_script_survives_a_refund_from_collectgarbage() {
     let script = "local t = {} for i = 1, 5000 do t[i] = 'k' .. i end t = nil collectgarbage() return 1";
     let mut group = Group::at_level(pontoon_kv::FeatureLevel::FIRST);
     assert_eq!(group.execute(words(&["EVAL", script, "0"])), Reply::Integer(1));
+}
+
+#[test]
+fn scripts_pay_for_reading_strings_from_level_2() {
+    let script = eval("local s = (' '):rep(1e5) .. 1 for i = 1, 1000 do cjson.decode(s) end");
+    let too_long = CommandError::SCRIPT_TOO_LONG.into();
+    for (level, reply) in [(FeatureLevel::FIRST, Reply::Nil), (FeatureLevel::SEARCH, too_long)] {
+        let mut group = Group::at_level(level);
+        group.set_limits(FEW_STEPS);
+        assert_eq!(group.execute(script.clone()), reply);
+    }
 }

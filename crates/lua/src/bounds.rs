@@ -5,7 +5,7 @@
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
     /// Maximum script cost, a deterministic measure of running time. One unit pays for an
-    /// interpreter step, 16 bytes of newly allocated memory, or 64 bytes read by a library
+    /// interpreter step, 16 bytes of newly allocated memory, or 16 bytes read by a library
     /// function. A script takes about a second to reach the default.
     pub cost_max: u64,
     /// Maximum memory in use at any one time, in bytes. This includes uncollected garbage, which
@@ -13,11 +13,28 @@ pub struct Bounds {
     pub heap_bytes_max: usize,
     /// Maximum size of a single allocation, such as a string or an array, in bytes.
     pub block_bytes_max: usize,
+    /// The rules by which work and memory count toward these limits.
+    pub metering: Metering,
+}
+
+/// The rules for charging a script, named after the feature level that introduced them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Metering {
+    /// The rules of version 0.1.0, which replicas need in order to agree with that version. Some
+    /// work is free and some memory is checked too late, so a script can far exceed its limits.
+    Level1,
+    /// Input is charged as it's read, and memory is admitted before it's allocated.
+    Level2,
 }
 
 impl Default for Bounds {
     fn default() -> Bounds {
-        Bounds { cost_max: 100_000_000, heap_bytes_max: 64 << 20, block_bytes_max: (16 << 20) + (64 << 10) }
+        Bounds {
+            cost_max: 100_000_000,
+            heap_bytes_max: 64 << 20,
+            block_bytes_max: (16 << 20) + (64 << 10),
+            metering: Metering::Level2,
+        }
     }
 }
 
@@ -27,9 +44,9 @@ impl Bounds {
     pub(crate) fn for_loading(self) -> Bounds {
         let default = Bounds::default();
         Bounds {
-            cost_max: self.cost_max,
             heap_bytes_max: self.heap_bytes_max.min(default.heap_bytes_max),
             block_bytes_max: self.block_bytes_max.min(default.block_bytes_max),
+            ..self
         }
     }
 }

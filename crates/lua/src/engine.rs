@@ -1,7 +1,7 @@
 //! A safe wrapper around the Lua virtual machine.
 //!
 //! All of the crate's unsafe code lives here. [`native`] explains how Lua raises errors without
-//! jumping over Rust stack frames.
+//! jumping over a library function.
 
 mod arguments;
 mod c;
@@ -15,8 +15,10 @@ mod power;
 mod protected;
 mod run;
 mod state;
+mod text;
 
 pub(crate) use frame::{Frame, Kind};
 pub use interpreter::{Failure, Interpreter, Script};
 pub(crate) use native::{Error, Native, Returned};
-pub(crate) use run::Run;
+pub(crate) use run::{Run, Stopping};
+pub(crate) use text::Text;

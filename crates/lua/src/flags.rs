@@ -1,5 +1,7 @@
 //! Parses the shebang line of a script or function library, such as `#!lua flags=no-writes`.
 
+#![expect(clippy::disallowed_methods, reason = "copies a part of the request, or a short name")]
+
 /// Flags that a script or a function declares.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Flags(u8);
@@ -56,7 +58,7 @@ pub(crate) fn parse(script: &[u8]) -> Result<(Flags, usize), String> {
         return Ok((flags, 0));
     }
     let end = script.iter().position(|byte| *byte == b'\n').ok_or("Invalid script shebang")?;
-    let line = String::from_utf8_lossy(&script[..end]);
+    let line = String::from_utf8_lossy(script.get(..end).unwrap_or_default());
     let mut words = line.split_ascii_whitespace();
     let engine = words.next().unwrap_or_default();
     if engine != "#!lua" {
@@ -81,7 +83,7 @@ pub(crate) fn parse(script: &[u8]) -> Result<(Flags, usize), String> {
 pub fn library_name(library: &[u8]) -> Result<String, String> {
     let text = library.strip_prefix(b"#!").ok_or("Missing library metadata")?;
     let end = text.iter().position(|byte| *byte == b'\n').ok_or("Invalid library metadata")?;
-    let line = String::from_utf8_lossy(&text[..end]);
+    let line = String::from_utf8_lossy(text.get(..end).unwrap_or_default());
     let (engine, options) =
         line.split_once(|letter: char| letter.is_ascii_whitespace()).unwrap_or((&line, ""));
     if !engine.eq_ignore_ascii_case("lua") {

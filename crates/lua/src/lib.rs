@@ -52,12 +52,18 @@
 //! [`Failure::Exceeded`] tells the caller to undo its writes. The host [is told the
 //! usage](Host::on_usage) as it grows, which lets a script and its commands share one budget.
 //!
+//! A library function gets at a string's bytes only by paying for them, and every operation that
+//! allocates or uses the stack returns a `Result`. The lints below and `clippy.toml` reject code
+//! that could panic or make an uncounted copy. `tests/metering.rs` measures every function.
+//!
 //! # Differences from Redis 8.8
 //!
 //! - `os.clock` is derived from the script cost.
 //! - `cjson.new` and `cjson.decode_array_with_array_mt` aren't available, and `cjson` settings last
 //!   only until the script ends.
 //! - `server` is an alias for `redis`, as in Valkey.
+//! - An error message quotes at most 1,024 bytes of a name, and only the first 64 bytes of a
+//!   metatable's `__mode` count.
 //! - Replies can be nested at most [`REPLY_DEPTH_MAX`] levels deep.
 //! - A function (`FCALL`) never sees changes that earlier calls made to its library's variables.
 //!
@@ -65,6 +71,11 @@
 //! CVE-2025-46818.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
+// A panic would stop every replica, and again after each restart.
+#![warn(clippy::expect_used, clippy::unwrap_used, clippy::panic, clippy::unreachable)]
+#![warn(clippy::indexing_slicing, clippy::string_slice)]
+#![deny(unused_must_use)]
+#![cfg_attr(test, allow(clippy::disallowed_macros, clippy::disallowed_methods, reason = "tests assert"))]
 
 mod bounds;
 mod engine;
@@ -73,7 +84,7 @@ mod libraries;
 mod number;
 mod value;
 
-pub use bounds::{Bound, Bounds, Usage};
+pub use bounds::{Bound, Bounds, Metering, Usage};
 pub use engine::{Failure, Interpreter, Script};
 pub use flags::{Flags, library_name};
 pub use libraries::{

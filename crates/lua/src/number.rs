@@ -43,15 +43,12 @@ pub(crate) fn general_with(number: f64, precision: usize, keep_zeros: bool) -> S
     if !number.is_finite() {
         return special(number).into();
     }
-    // Most numbers in scripts are small integers.
-    if number.abs() < 1e14 && number.fract() == 0.0 && precision >= 14 && !keep_zeros {
-        let sign = if number == 0.0 && number.is_sign_negative() { "-" } else { "" };
-        return format!("{sign}{}", number as i64);
+    if !keep_zeros && let Some(integer) = small_integer(number, precision) {
+        return integer.to_string();
     }
     let precision = precision.max(1);
     let scientific = format!("{:.*e}", precision - 1, number);
-    let (digits, exponent) = scientific.split_once('e').expect("the format has an exponent");
-    let exponent: i32 = exponent.parse().expect("the exponent is a number");
+    let (digits, exponent) = split_exponent(&scientific);
     if exponent < -4 || exponent >= precision as i32 {
         let digits = if keep_zeros { digits } else { without_zeros(digits) };
         return with_exponent(digits, exponent);
@@ -60,14 +57,27 @@ pub(crate) fn general_with(number: f64, precision: usize, keep_zeros: bool) -> S
     if keep_zeros { fixed } else { without_zeros(&fixed).into() }
 }
 
+/// Returns the integer that `%.{precision}g` prints, if that is quick to tell. Most numbers in
+/// scripts are small integers.
+pub(crate) fn small_integer(number: f64, precision: usize) -> Option<i64> {
+    let integer = number as i64;
+    // Comparing the bits excludes -0.
+    let is_exact = (integer as f64).to_bits() == number.to_bits();
+    (is_exact && number.abs() < 1e14 && precision >= 14).then_some(integer)
+}
+
 /// Formats a number like C's `%.{precision}e`.
 pub(crate) fn scientific(number: f64, precision: usize) -> String {
     if !number.is_finite() {
         return special(number).into();
     }
     let text = format!("{number:.precision$e}");
-    let (digits, exponent) = text.split_once('e').expect("the format has an exponent");
-    with_exponent(digits, exponent.parse().expect("the exponent is a number"))
+    let (digits, exponent) = split_exponent(&text);
+    with_exponent(digits, exponent)
+}
+
+fn split_exponent(text: &str) -> (&str, i32) {
+    text.split_once('e').map_or((text, 0), |(digits, exponent)| (digits, exponent.parse().unwrap_or(0)))
 }
 
 /// Formats a number like C's `%.{precision}f`.
@@ -99,28 +109,29 @@ fn with_exponent(digits: &str, exponent: i32) -> String {
 /// Unlike in C, hexadecimal numbers can't have a fractional part.
 pub(crate) fn parse(text: &[u8]) -> Option<(f64, usize)> {
     let signed = usize::from(matches!(text.first(), Some(b'+' | b'-')));
-    let unsigned = &text[signed..];
+    let unsigned = text.get(signed..)?;
     let (number, length) = parse_unsigned(unsigned)?;
-    let number = if text[0] == b'-' { -number } else { number };
+    let number = if text.starts_with(b"-") { -number } else { number };
     Some((number, signed + length))
 }
 
 fn parse_unsigned(text: &[u8]) -> Option<(f64, usize)> {
     let starts_with =
-        |word: &str| text.len() >= word.len() && text[..word.len()].eq_ignore_ascii_case(word.as_bytes());
+        |word: &str| text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()));
     for (word, number) in [("infinity", f64::INFINITY), ("inf", f64::INFINITY), ("nan", f64::NAN)] {
         if starts_with(word) {
             return Some((number, word.len()));
         }
     }
     if starts_with("0x") && text.get(2).is_some_and(u8::is_ascii_hexdigit) {
-        let digits = text[2..].iter().take_while(|byte| byte.is_ascii_hexdigit());
-        let digit = |byte: &u8| f64::from(char::from(*byte).to_digit(16).expect("a hexadecimal digit"));
+        let digits = text.iter().skip(2).map_while(|byte| char::from(*byte).to_digit(16));
         let (number, count) =
-            digits.fold((0.0, 0), |(sum, count), byte| (sum * 16.0 + digit(byte), count + 1));
+            digits.fold((0.0, 0), |(sum, count), digit| (sum * 16.0 + f64::from(digit), count + 1));
         return Some((number, 2 + count));
     }
-    let count = |from: usize| text[from..].iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let count = |from: usize| {
+        text.get(from..).unwrap_or_default().iter().take_while(|byte| byte.is_ascii_digit()).count()
+    };
     let whole = count(0);
     let mut length = whole;
     if text.get(length) == Some(&b'.') {
@@ -134,13 +145,13 @@ fn parse_unsigned(text: &[u8]) -> Option<(f64, usize)> {
     }
     if matches!(text.get(length), Some(b'e' | b'E')) {
         let signed = usize::from(matches!(text.get(length + 1), Some(b'+' | b'-')));
-        let exponent = count((length + 1 + signed).min(text.len()));
+        let exponent = count(length + 1 + signed);
         if exponent > 0 {
             length += 1 + signed + exponent;
         }
     }
-    let digits = std::str::from_utf8(&text[..length]).expect("digits are ASCII");
-    Some((digits.parse().expect("the text has a number's form"), length))
+    let digits = std::str::from_utf8(text.get(..length)?).ok()?;
+    Some((digits.parse().ok()?, length))
 }
 
 #[cfg(test)]

@@ -1,12 +1,17 @@
 //! Scripts that exceed their limits are stopped, and can do nothing to prevent it.
 
-use pontoon_lua::{Bound, Bounds, Failure, Interpreter, Script, Value};
+use pontoon_lua::{Bound, Bounds, Failure, Interpreter, Metering, Script, Value};
 use pontoon_watchdog::Watchdog;
 
 use crate::common::data::Data;
 
 /// The default time limit, with a small memory limit.
-const BOUNDS: Bounds = Bounds { cost_max: 100_000_000, heap_bytes_max: 16 << 20, block_bytes_max: 4 << 20 };
+const BOUNDS: Bounds = Bounds {
+    cost_max: 100_000_000,
+    heap_bytes_max: 16 << 20,
+    block_bytes_max: 4 << 20,
+    metering: Metering::Level2,
+};
 
 const COST: &[&str] = &[
     "while true do end",

@@ -1,10 +1,7 @@
 //! Detects inputs that take too long. Only CPU time counts, so other programs on a busy
 //! machine make no difference.
 
-use std::{
-    fs,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 /// Time limit for one input. Most inputs take less than a millisecond.
 const INPUT_MAX: Duration = Duration::from_secs(10);
@@ -20,7 +17,7 @@ pub(crate) struct Cpu {
 
 impl Cpu {
     pub(crate) fn new() -> Cpu {
-        Cpu { sampled_at: Instant::now(), used: used() }
+        Cpu { sampled_at: Instant::now(), used: Duration::from_nanos(thread_time_ns()) }
     }
 
     /// Whether the last input took too long.
@@ -34,9 +31,11 @@ impl Cpu {
     }
 }
 
-/// Time that this thread has spent on a CPU. Zero if the kernel doesn't report it.
-fn used() -> Duration {
-    let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let nanoseconds = text.split_whitespace().next().and_then(|number| number.parse().ok());
-    Duration::from_nanos(nanoseconds.unwrap_or(0))
+/// Returns the time that this thread has spent on a CPU, in nanoseconds.
+#[expect(unsafe_code, reason = "the standard library has no such clock")]
+pub fn thread_time_ns() -> u64 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the pointer is valid for the call.
+    assert_eq!(unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) }, 0);
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }

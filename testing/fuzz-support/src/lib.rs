@@ -15,4 +15,6 @@ mod memory;
 mod mutation;
 mod target;
 
+pub use cpu::thread_time_ns;
+pub use memory::peak_bytes;
 pub use target::Target;

@@ -6,7 +6,7 @@ use std::{
 };
 
 /// Peak memory that `work` holds on this thread, in bytes.
-pub(crate) fn peak_bytes(work: impl FnOnce()) -> usize {
+pub fn peak_bytes(work: impl FnOnce()) -> usize {
     let before = HELD.get();
     PEAK.set(before);
     work();

@@ -6,8 +6,9 @@ use std::ffi::CStr;
 
 use super::{
     c::*,
-    frame::{Frame, Kind},
+    frame::{Frame, Kind, require},
     native::{ERROR_COST, Error},
+    text::Text,
 };
 use crate::number::to_i64;
 
@@ -29,18 +30,23 @@ impl<'a> Frame<'a> {
         Ok(())
     }
 
-    /// Returns the bytes of an argument, which must be a string or a number.
-    pub(crate) fn bytes(&mut self, position: i32) -> Result<&'a [u8], Error> {
-        if !(1..=self.arguments).contains(&position) {
-            return Err(self.wrong_type(position, "string"));
-        }
-        let Some(bytes) = self.value_bytes(position) else {
-            return Err(self.wrong_type(position, "string"));
-        };
-        let (start, length) = (bytes.as_ptr(), bytes.len());
+    /// Returns an argument, which must be a string or a number, without reading it.
+    #[inline(always)]
+    pub(crate) fn text(&mut self, position: i32) -> Result<Text<'a>, Error> {
         // SAFETY: no method removes or replaces an argument that is a string, so Lua keeps the
         // bytes until the function returns.
-        Ok(unsafe { std::slice::from_raw_parts(start, length) })
+        if (1..=self.arguments).contains(&position)
+            && let Some(text) = unsafe { self.value_text(position) }?
+        {
+            return Ok(text);
+        }
+        Err(self.wrong_type(position, "string"))
+    }
+
+    /// Reads the whole [`text`](Frame::text) of an argument, and pays for one pass over it.
+    #[inline]
+    pub(crate) fn bytes(&mut self, position: i32) -> Result<&'a [u8], Error> {
+        Ok(self.text(position)?.read()?)
     }
 
     /// Works like [`bytes`](Frame::bytes), with a default for a missing argument.
@@ -49,19 +55,22 @@ impl<'a> Frame<'a> {
     }
 
     /// Replaces an argument, which must be a number, by `text`.
-    pub(crate) fn set_number_text(&mut self, position: i32, text: &[u8]) {
-        assert!(position <= self.arguments && self.kind(position) == Kind::Number);
-        self.push_bytes(text);
+    pub(crate) fn set_number_text(&mut self, position: i32, text: &[u8]) -> Result<(), Error> {
+        require(position <= self.arguments && self.kind(position) == Kind::Number)?;
+        self.push_bytes(text)?;
         // SAFETY: the argument is a number, so `bytes` hasn't returned a slice of it.
         unsafe { lua_replace(self.state, position) };
+        Ok(())
     }
 
     /// Returns an argument as a number. A string is converted if possible.
     pub(crate) fn number(&self, position: i32) -> Result<f64, Error> {
-        if position > self.arguments || !self.is_number(position) {
-            return Err(self.wrong_type(position, "number"));
+        if position <= self.arguments
+            && let Some(number) = self.to_number(position)?
+        {
+            return Ok(number);
         }
-        Ok(self.value_number(position))
+        Err(self.wrong_type(position, "number"))
     }
 
     /// Returns the integer part of an argument, which must be a number.
@@ -87,7 +96,7 @@ impl<'a> Frame<'a> {
         if position > self.arguments || self.kind(position) != Kind::Table {
             return Err(self.wrong_type(position, "table"));
         }
-        if self.get_read_only(position) {
+        if self.get_read_only(position)? {
             // SAFETY: the argument is a table, so `bytes` hasn't returned a slice of it.
             unsafe { lua_replace(self.state, position) };
         }
@@ -96,7 +105,7 @@ impl<'a> Frame<'a> {
 
     /// Checks that an argument is a table that the script may change.
     pub(crate) fn table_to_change(&mut self, position: i32) -> Result<(), Error> {
-        if self.get_read_only(position) {
+        if self.get_read_only(position)? {
             return Err(Error::Bare("Attempt to modify a readonly table".into()));
         }
         self.table(position)
@@ -109,21 +118,23 @@ impl<'a> Frame<'a> {
         Ok(())
     }
 
-    pub(crate) fn push_upvalue(&mut self, number: i32) {
-        assert!(self.kind_of_upvalue(number) != LUA_TNONE && self.reserve(1));
+    pub(crate) fn push_upvalue(&mut self, number: i32) -> Result<(), Error> {
+        require(self.kind_of_upvalue(number) != LUA_TNONE)?;
+        self.reserve_one()?;
         unsafe { lua_pushvalue(self.state, lua_upvalueindex(number + 1)) };
+        Ok(())
     }
 
-    /// Bytes of an upvalue that is a string.
-    pub(crate) fn upvalue_bytes(&mut self, number: i32) -> &'a [u8] {
+    /// Returns an upvalue that is a string.
+    pub(crate) fn upvalue_text(&mut self, number: i32) -> Result<Text<'a>, Error> {
         let position = lua_upvalueindex(number + 1);
-        assert!(self.kind_of_upvalue(number) == LUA_TSTRING);
+        require(self.kind_of_upvalue(number) == LUA_TSTRING)?;
         let mut length = 0;
         // SAFETY: `set_upvalue_number` changes only numbers, so the running function keeps its
         // strings.
         unsafe {
             let start = lua_tolstring(self.state, position, &mut length);
-            std::slice::from_raw_parts(start.cast(), length)
+            Ok(Text::new(self.run, std::slice::from_raw_parts(start.cast(), length)))
         }
     }
 
@@ -131,16 +142,19 @@ impl<'a> Frame<'a> {
         unsafe { lua_tonumber(self.state, lua_upvalueindex(number + 1)) }
     }
 
-    pub(crate) fn set_upvalue_number(&mut self, number: i32, value: f64) {
-        assert!(self.kind_of_upvalue(number) == LUA_TNUMBER);
-        self.push_number(value);
+    pub(crate) fn set_upvalue_number(&mut self, number: i32, value: f64) -> Result<(), Error> {
+        require(self.kind_of_upvalue(number) == LUA_TNUMBER)?;
+        self.push_number(value)?;
         unsafe { lua_replace(self.state, lua_upvalueindex(number + 1)) };
+        Ok(())
     }
 
     /// Lua's type of an upvalue. Upvalue 0 is the function that [`enter`](super::native::enter)
     /// calls.
     fn kind_of_upvalue(&self, number: i32) -> i32 {
-        assert!(number > 0);
+        if number <= 0 {
+            return LUA_TNONE;
+        }
         unsafe { lua_type(self.state, lua_upvalueindex(number + 1)) }
     }
 
@@ -151,53 +165,61 @@ impl<'a> Frame<'a> {
         }
         // SAFETY: the names are constants.
         let name = unsafe { CStr::from_ptr(lua_typename(self.state, lua_type(self.state, position))) };
-        name.to_str().expect("type names are ASCII")
+        name.to_str().unwrap_or_default()
     }
 
+    #[cold]
     pub(crate) fn wrong_type(&self, position: i32, expected: &str) -> Error {
         let found = if position > self.arguments { "no value" } else { self.type_name(position) };
         Error::Argument(position, format!("{expected} expected, got {found}"))
     }
 
-    /// Pushes the value that the script sees as this error.
-    pub(super) fn push_error(&mut self, error: Error) {
+    /// Pushes the value that the script sees as this error. Fails if the script has to end.
+    pub(super) fn push_error(&mut self, error: Error) -> Result<(), Error> {
         // The script gets an error in any case. If this charge exceeds the limit, the script can't
         // catch the error.
         let _ = self.run.charge(ERROR_COST);
-        match error {
-            Error::Text(text) => {
-                let text = self.place(1) + &text;
-                self.push_bytes(text.as_bytes());
-            }
-            Error::Bare(text) => self.push_bytes(text.as_bytes()),
+        let text = match error {
+            Error::Text(text) => self.place(1) + &text,
+            Error::Bare(text) => text,
             Error::Argument(position, text) => {
-                let text = self.argument_error(position, &text);
-                self.push_error(Error::Text(text));
+                let text = self.argument_error(position, &text)?;
+                return self.push_error(Error::Text(text));
             }
-            Error::Value => {}
-            Error::PassedOn => self.run.error_is_placed.set(true),
-            Error::Stopping => self.push_nil(),
+            Error::StackFull => self.place(1) + "stack overflow",
+            Error::Misuse => self.place(1) + "internal error in a library function",
+            Error::Value => return Ok(()),
+            Error::PassedOn => {
+                self.run.error_is_placed.set(true);
+                return Ok(());
+            }
+            Error::InvalidKey | Error::OutOfMemory | Error::Stopping => return Err(error),
+        };
+        if !self.reserve(1) {
+            self.pop(self.top() - self.arguments);
         }
+        self.push_bytes(text.as_bytes())
     }
 
-    fn argument_error(&self, mut position: i32, text: &str) -> String {
+    fn argument_error(&self, mut position: i32, text: &str) -> Result<String, Error> {
         // SAFETY: `lua_getstack` and `lua_getinfo` fill in the record with constants and names that
         // the running functions own.
         let (name, is_method) = unsafe {
             let mut record = std::mem::zeroed::<lua_Debug>();
             lua_getstack(self.state, 0, &mut record);
             lua_getinfo(self.state, c"n".as_ptr(), &mut record);
-            let name = (!record.name.is_null()).then(|| CStr::from_ptr(record.name).to_string_lossy());
+            let name = (!record.name.is_null()).then(|| CStr::from_ptr(record.name).to_bytes());
             let is_method = !record.namewhat.is_null() && CStr::from_ptr(record.namewhat) == c"method";
-            (name.unwrap_or("?".into()), is_method)
+            (name.unwrap_or(b"?"), is_method)
         };
+        let name = self.run.quote(Text::new(self.run, name).read()?);
         if is_method {
             position -= 1; // Lua doesn't count the object itself.
             if position == 0 {
-                return format!("calling '{name}' on bad self ({text})");
+                return Ok(format!("calling '{name}' on bad self ({text})"));
             }
         }
-        format!("bad argument #{position} to '{name}' ({text})")
+        Ok(format!("bad argument #{position} to '{name}' ({text})"))
     }
 
     /// Returns the `source:line: ` prefix for the function at `level` of the call stack, where

@@ -14,6 +14,8 @@ pub(super) const LUA_GLOBALSINDEX: c_int = -10_002;
 
 pub(super) const LUA_OK: c_int = 0;
 pub(super) const LUA_YIELD: c_int = 1;
+/// A protected call has failed, and the allocator has refused the memory for its error message.
+pub(super) const LUA_ERRLOST: c_int = 7;
 
 pub(super) const LUA_TNONE: c_int = -1;
 pub(super) const LUA_TNIL: c_int = 0;
@@ -69,6 +71,22 @@ unsafe extern "C-unwind" {
     /// Returns the address of `luai_worked`, the thread-local count of steps taken inside
     /// long-running instructions.
     pub(super) safe fn lua_worked() -> *mut usize;
+    /// Turns the charges of feature level 2 on or off for this thread.
+    pub(super) safe fn lua_setstrict(strict: c_int);
+    /// Pushes nil as the error that aborts a script. If the stack is full, this uses one of the
+    /// slots that Lua keeps for raising errors.
+    pub(super) fn lua_pushabort(state: *mut lua_State);
+    /// Raises the error for a key that [`lua_next`] didn't find.
+    pub(super) fn lua_keyerror(state: *mut lua_State) -> !;
+    /// Raises the error for a refused allocation.
+    pub(super) fn lua_memoryerror(state: *mut lua_State) -> !;
+    /// Calls `function` and returns the status of its error. Unlike `lua_cpcall`, this allocates
+    /// nothing and leaves the stack as it is.
+    pub(super) fn lua_try(
+        state: *mut lua_State,
+        function: unsafe extern "C-unwind" fn(*mut lua_State, *mut c_void),
+        data: *mut c_void,
+    ) -> c_int;
 
     pub(super) fn lua_newstate(allocate: lua_Alloc, data: *mut c_void) -> *mut lua_State;
     pub(super) fn lua_close(state: *mut lua_State);
@@ -116,6 +134,7 @@ unsafe extern "C-unwind" {
     pub(super) fn lua_rawset(state: *mut lua_State, index: c_int);
     pub(super) fn lua_rawseti(state: *mut lua_State, index: c_int, number: c_int);
     pub(super) fn lua_setmetatable(state: *mut lua_State, index: c_int) -> c_int;
+    /// Unlike in stock Lua, returns -1 if the key isn't in the table.
     pub(super) fn lua_next(state: *mut lua_State, index: c_int) -> c_int;
     pub(super) fn lua_concat(state: *mut lua_State, count: c_int);
 

@@ -4,8 +4,9 @@
 
 use super::{
     c::*,
-    frame::{Frame, Kind},
+    frame::{Frame, Kind, require},
     native::{Error, PROTECTED_CALL_COST, index, less_than},
+    output::Joined,
     state::NOTE_PLACE,
 };
 
@@ -15,16 +16,24 @@ impl Frame<'_> {
     pub(crate) fn call(&mut self, arguments: i32, results: i32) -> Result<(), Error> {
         self.run.charge(PROTECTED_CALL_COST)?;
         let function = self.top() - arguments;
-        assert!(arguments >= 0 && results >= 0 && function > self.arguments);
-        self.push_registry(NOTE_PLACE);
+        require(arguments >= 0 && results >= 0 && function > self.arguments)?;
+        self.push_registry(NOTE_PLACE)?;
         unsafe {
             lua_insert(self.state, function);
-            self.run.in_native.set(false);
+            self.run.grants_all.set(false);
             let status = lua_pcall(self.state, arguments, results, function);
-            self.run.in_native.set(true);
+            self.run.grants_all.set(true);
             lua_remove(self.state, function);
-            self.run.check()?;
-            if status == LUA_OK { Ok(()) } else { Err(Error::PassedOn) }
+            if self.has_succeeded(status)? { Ok(()) } else { Err(Error::PassedOn) }
+        }
+    }
+
+    /// Interprets the status of a protected call. Fails if the script has to end.
+    fn has_succeeded(&self, status: i32) -> Result<bool, Error> {
+        match self.run.check() {
+            Ok(()) => Ok(status == LUA_OK),
+            Err(_) if status == LUA_ERRLOST => Err(Error::OutOfMemory),
+            Err(_) => Err(Error::Stopping),
         }
     }
 
@@ -39,10 +48,9 @@ impl Frame<'_> {
                 Ok(unsafe { lua_lessthan(self.state, a, b) != 0 })
             }
             _ => {
-                self.reserve_one();
-                unsafe { lua_pushcfunction(self.state, less_than) };
-                self.push_copy(a);
-                self.push_copy(b);
+                self.push_c_function(less_than)?;
+                self.push_copy(a)?;
+                self.push_copy(b)?;
                 self.call(2, 1)?;
                 let less = self.is_true(-1);
                 self.pop(1);
@@ -53,16 +61,16 @@ impl Frame<'_> {
 
     /// Replaces the key on top of the stack by its value in the table. Metamethods apply.
     pub(crate) fn index(&mut self, table: i32) -> Result<(), Error> {
-        if !self.get_metatable(table) {
-            self.get(table);
+        if !self.get_metatable(table)? {
+            self.get(table)?;
             return Ok(());
         }
         self.pop(1);
-        unsafe { lua_pushcfunction(self.state, index) };
-        self.push_copy(table);
-        self.push_copy(-3);
+        self.push_c_function(index)?;
+        self.push_copy(table)?;
+        self.push_copy(-3)?;
         self.call(2, 1)?;
-        self.remove(-2);
+        self.remove(-2)?;
         Ok(())
     }
 
@@ -70,19 +78,19 @@ impl Frame<'_> {
     /// message and returns false.
     pub(crate) fn compile(&mut self, text: &[u8], name: &[u8]) -> Result<bool, Error> {
         self.run.charge(compile_cost(text))?;
-        self.reserve_one();
+        self.reserve_one()?;
         // If a text starts with this byte, Lua loads it as bytecode, which could break out of the
         // interpreter. With a space in front, the byte is a syntax error, as in Redis.
-        let spaced = text.first() == Some(&27);
-        let text = if spaced { &[b" ", text].concat() } else { text };
-        let name = [name.split(|byte| *byte == 0).next().unwrap_or_default(), b"\0"].concat();
-        self.run.in_native.set(false);
+        let spaced = (text.first() == Some(&27)).then(|| Joined::new(self.run, &[b" ", text])).transpose()?;
+        let text = spaced.as_ref().map_or(text, Joined::bytes);
+        let name = Joined::new(self.run, &[name.split(|byte| *byte == 0).next().unwrap_or_default(), b"\0"])?;
+        let name = name.bytes();
+        self.run.grants_all.set(false);
         // SAFETY: this call catches its errors itself.
         let status =
             unsafe { luaL_loadbuffer(self.state, text.as_ptr().cast(), text.len(), name.as_ptr().cast()) };
-        self.run.in_native.set(true);
-        self.run.check()?;
-        Ok(status == LUA_OK)
+        self.run.grants_all.set(true);
+        self.has_succeeded(status)
     }
 
     /// Runs a full collection without charging for it.

@@ -3,7 +3,8 @@
 //! Positions count from 1 at the first argument, or from -1 at the top downward. All methods are
 //! sound for any position and value, for these reasons:
 //!
-//! - Each method checks the type of a value and the room on the stack if Lua doesn't.
+//! - Each method checks the type of a value and the room on the stack if Lua doesn't. A failed
+//!   check is an error of the script, never a panic.
 //! - No call raises an error: see [`native`](super::native).
 //! - Arguments stay on the stack until the function returns, so their bytes live as long as `'a`.
 //!   The bytes of other values borrow the frame, and every method that removes a value borrows it
@@ -15,10 +16,15 @@ use std::{ffi::c_int, ptr};
 
 use super::{
     c::*,
-    native::{Error, Native, enter, note_place},
-    run::Run,
+    native::{Error, Native, enter, guard},
+    run::{Run, Stopping},
     state::{CALLBACKS, READ_ONLY},
+    text::Text,
 };
+
+/// Sizes of an entry in the array part and in the hash part of a table.
+const ELEMENT_BYTES: usize = 16;
+const FIELD_BYTES: usize = 40;
 
 /// The stack of one call of a library function, and the [`Run`] that the call belongs to.
 pub(crate) struct Frame<'a> {
@@ -53,12 +59,17 @@ impl<'a> Frame<'a> {
         unsafe { lua_gettop(self.state) }
     }
 
-    /// Checks that a position isn't below the stack of this function. Lua checks the upper end.
+    /// Replaces a position below the stack of this function by one that has no value. Lua checks
+    /// the upper end.
+    #[inline]
     fn checked(&self, position: i32) -> i32 {
-        assert!(position > 0 || (-self.top()..0).contains(&position), "no position: {position}");
-        position
+        match require(position > 0 || (-self.top()..0).contains(&position)) {
+            Ok(()) => position,
+            Err(_) => self.top() + 1,
+        }
     }
 
+    #[inline]
     pub(crate) fn kind(&self, position: i32) -> Kind {
         match unsafe { lua_type(self.state, self.checked(position)) } {
             LUA_TNONE => Kind::Missing,
@@ -74,89 +85,163 @@ impl<'a> Frame<'a> {
     }
 
     /// Makes room for more values on the stack. Returns false if the stack can't grow that much.
+    #[inline]
     pub(crate) fn reserve(&mut self, values: usize) -> bool {
         // Lua guarantees each function this much room above its arguments.
         let used = (self.top() - self.arguments) as usize;
-        used.saturating_add(values) <= LUA_MINSTACK as usize
-            || c_int::try_from(values).is_ok_and(|values| unsafe { lua_checkstack(self.state, values) } != 0)
+        used.saturating_add(values) <= LUA_MINSTACK as usize || self.grow(values)
     }
 
-    pub(super) fn reserve_one(&mut self) {
-        assert!(self.reserve(1), "a library function reserves room for many values");
+    #[inline(never)]
+    fn grow(&mut self, values: usize) -> bool {
+        let Ok(values) = c_int::try_from(values) else { return false };
+        matches!(self.allocate(0, move |state| unsafe { lua_checkstack(state, values) }), Ok(1))
     }
 
-    pub(crate) fn push_nil(&mut self) {
-        self.reserve_one();
-        unsafe { lua_pushnil(self.state) };
-    }
-
-    pub(crate) fn push_boolean(&mut self, value: bool) {
-        self.reserve_one();
-        unsafe { lua_pushboolean(self.state, value.into()) };
-    }
-
-    pub(crate) fn push_number(&mut self, value: f64) {
-        self.reserve_one();
-        unsafe { lua_pushnumber(self.state, value) };
-    }
-
-    pub(crate) fn push_bytes(&mut self, bytes: &[u8]) {
-        self.reserve_one();
-        unsafe { lua_pushlstring(self.state, bytes.as_ptr().cast(), bytes.len()) };
-    }
-
-    /// Pushes the null pointer, which stands for `null` in JSON.
-    pub(crate) fn push_null(&mut self) {
-        self.reserve_one();
-        unsafe { lua_pushlightuserdata(self.state, ptr::null_mut()) };
-    }
-
-    /// Pushes an empty table with room for `list` elements and `fields` others.
-    pub(crate) fn push_table(&mut self, list: usize, fields: usize) {
-        self.reserve_one();
-        let [list, fields] = [list, fields].map(|count| c_int::try_from(count).expect("a table in memory"));
-        unsafe { lua_createtable(self.state, list, fields) };
-    }
-
-    pub(crate) fn push_copy(&mut self, position: i32) {
-        assert!(self.kind(position) != Kind::Missing);
-        self.reserve_one();
-        unsafe { lua_pushvalue(self.state, position) };
-    }
-
-    /// Pops `upvalues` values and pushes a closure of `function` that captures them.
-    pub(crate) fn push_function(&mut self, function: Native, upvalues: i32) {
-        assert!(self.top() - self.arguments >= upvalues);
-        self.reserve_one();
-        unsafe {
-            lua_pushlightuserdata(self.state, function as *mut _);
-            lua_insert(self.state, -1 - upvalues);
-            lua_pushcclosure(self.state, enter, 1 + upvalues);
+    #[inline(always)]
+    pub(super) fn reserve_one(&mut self) -> Result<(), Error> {
+        if self.top() - self.arguments < LUA_MINSTACK || self.grow(1) {
+            Ok(())
+        } else {
+            Err(Error::StackFull)
         }
     }
 
-    /// Pops values. Panics if the function's arguments would be removed, too.
+    /// Makes a call of Lua's API that allocates about `bytes`, or that may grow a table or the
+    /// stack. Every such call goes through here.
+    #[inline]
+    fn allocate<T: Copy>(
+        &mut self,
+        bytes: usize,
+        call: impl Fn(*mut lua_State) -> T + Copy,
+    ) -> Result<T, Stopping> {
+        let result = if self.run.needs_guard(bytes) { self.guarded(call)? } else { call(self.state) };
+        self.run.check_allocation()?;
+        Ok(result)
+    }
+
+    #[cold]
+    fn guarded<T: Copy>(&mut self, call: impl Fn(*mut lua_State) -> T + Copy) -> Result<T, Stopping> {
+        let state = self.state;
+        self.run.grants_all.set(false);
+        let result = unsafe { guard(state, move || call(state)) };
+        self.run.grants_all.set(true);
+        result.ok_or(Stopping)
+    }
+
+    #[inline]
+    pub(crate) fn push_nil(&mut self) -> Result<(), Error> {
+        self.reserve_one()?;
+        unsafe { lua_pushnil(self.state) };
+        Ok(())
+    }
+
+    #[inline]
+    pub(crate) fn push_boolean(&mut self, value: bool) -> Result<(), Error> {
+        self.reserve_one()?;
+        unsafe { lua_pushboolean(self.state, value.into()) };
+        Ok(())
+    }
+
+    #[inline(always)]
+    pub(crate) fn push_number(&mut self, value: f64) -> Result<(), Error> {
+        self.reserve_one()?;
+        unsafe { lua_pushnumber(self.state, value) };
+        Ok(())
+    }
+
+    #[inline(always)]
+    pub(crate) fn push_bytes(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.reserve_one()?;
+        self.allocate(bytes.len(), move |state| unsafe {
+            lua_pushlstring(state, bytes.as_ptr().cast(), bytes.len())
+        })?;
+        Ok(())
+    }
+
+    /// Pushes the null pointer, which stands for `null` in JSON.
+    pub(crate) fn push_null(&mut self) -> Result<(), Error> {
+        self.reserve_one()?;
+        unsafe { lua_pushlightuserdata(self.state, ptr::null_mut()) };
+        Ok(())
+    }
+
+    /// Pushes an empty table with room for `list` elements and `fields` others.
+    pub(crate) fn push_table(&mut self, list: usize, fields: usize) -> Result<(), Error> {
+        self.reserve_one()?;
+        let bytes = list * ELEMENT_BYTES + fields * FIELD_BYTES;
+        let [list, fields] = [list, fields].map(|count| c_int::try_from(count).unwrap_or(c_int::MAX));
+        self.allocate(bytes, move |state| unsafe { lua_createtable(state, list, fields) })?;
+        Ok(())
+    }
+
+    #[inline(always)]
+    pub(crate) fn push_copy(&mut self, position: i32) -> Result<(), Error> {
+        require(self.kind(position) != Kind::Missing)?;
+        self.reserve_one()?;
+        unsafe { lua_pushvalue(self.state, position) };
+        Ok(())
+    }
+
+    /// Pops `upvalues` values and pushes a closure of `function` that captures them.
+    pub(crate) fn push_function(&mut self, function: Native, upvalues: i32) -> Result<(), Error> {
+        require(self.top() - self.arguments >= upvalues)?;
+        self.reserve_one()?;
+        unsafe {
+            lua_pushlightuserdata(self.state, function as *mut _);
+            lua_insert(self.state, -1 - upvalues);
+        }
+        self.allocate(0, move |state| unsafe { lua_pushcclosure(state, enter, 1 + upvalues) })?;
+        Ok(())
+    }
+
+    /// Pops values, but never the function's arguments.
+    #[inline]
     pub(crate) fn pop(&mut self, count: i32) {
-        assert!(count >= 0 && self.top() - count >= self.arguments, "arguments stay on the stack");
-        unsafe { lua_pop(self.state, count) };
+        if require(count >= 0 && self.top() - count >= self.arguments).is_ok() {
+            unsafe { lua_pop(self.state, count) };
+        }
     }
 
     /// Moves the top value down to a position above the arguments.
-    pub(crate) fn move_top_to(&mut self, position: i32) {
-        assert!(position > self.arguments && position <= self.top());
+    pub(crate) fn move_top_to(&mut self, position: i32) -> Result<(), Error> {
+        require(position > self.arguments && position <= self.top())?;
         unsafe { lua_insert(self.state, position) };
+        Ok(())
     }
 
-    /// Bytes of a string or number. `None` for other types. A number on the stack becomes a string.
-    pub(crate) fn value_bytes(&mut self, position: i32) -> Option<&[u8]> {
-        if !matches!(self.kind(position), Kind::String | Kind::Number) {
-            return None;
+    /// Reads a whole string or number, and pays for one pass over it. Returns `None` for other
+    /// types. A number on the stack becomes a string.
+    #[inline]
+    pub(crate) fn value_bytes(&mut self, position: i32) -> Result<Option<&[u8]>, Stopping> {
+        // SAFETY: the result borrows the frame.
+        unsafe { self.value_text(position) }?.map(Text::read).transpose()
+    }
+
+    /// # Safety
+    ///
+    /// The value stays on the stack while the result is in use.
+    #[inline(always)]
+    pub(super) unsafe fn value_text(&mut self, position: i32) -> Result<Option<Text<'a>>, Stopping> {
+        let is_string = unsafe { lua_type(self.state, self.checked(position)) } == LUA_TSTRING;
+        if !is_string && !self.number_to_string(position)? {
+            return Ok(None);
         }
         let mut length = 0;
         unsafe {
             let start = lua_tolstring(self.state, position, &mut length);
-            Some(std::slice::from_raw_parts(start.cast(), length))
+            Ok(Some(Text::new(self.run, std::slice::from_raw_parts(start.cast(), length))))
         }
+    }
+
+    /// Converts a number to a string in place. Returns false if the value isn't a number.
+    #[cold]
+    fn number_to_string(&mut self, position: i32) -> Result<bool, Stopping> {
+        let is_number = self.kind(position) == Kind::Number;
+        if is_number {
+            self.allocate(0, move |state| unsafe { lua_tolstring(state, position, ptr::null_mut()) })?;
+        }
+        Ok(is_number)
     }
 
     /// Converts a value to a number, or returns 0 if that isn't possible.
@@ -164,9 +249,18 @@ impl<'a> Frame<'a> {
         unsafe { lua_tonumber(self.state, self.checked(position)) }
     }
 
-    /// Whether a value is a number, or a string that can be converted to one.
-    pub(crate) fn is_number(&self, position: i32) -> bool {
-        unsafe { lua_isnumber(self.state, self.checked(position)) != 0 }
+    /// Returns a value if it's a number, or a string that can be converted to one.
+    #[inline(always)]
+    pub(crate) fn to_number(&self, position: i32) -> Result<Option<f64>, Stopping> {
+        if self.kind(position) != Kind::Number {
+            let is_number = unsafe { lua_isnumber(self.state, self.checked(position)) != 0 };
+            // Lua has counted the work of parsing a string, but hasn't checked the budget.
+            self.run.surcharge(0)?;
+            if !is_number {
+                return Ok(None);
+            }
+        }
+        Ok(Some(self.value_number(position)))
     }
 
     /// Whether a value counts as true in a condition, as all values except nil and false do.
@@ -192,35 +286,42 @@ impl<'a> Frame<'a> {
         }
     }
 
-    fn assert_table(&self, position: i32) {
-        assert!(self.kind(position) == Kind::Table, "the caller has checked that this is a table");
+    #[inline(always)]
+    fn require_table(&self, position: i32) -> Result<(), Error> {
+        require(self.kind(position) == Kind::Table)
     }
 
     /// Pushes `table[number]`.
-    pub(crate) fn get_index(&mut self, table: i32, number: i32) {
-        self.assert_table(table);
-        self.reserve_one();
+    #[inline(always)]
+    pub(crate) fn get_index(&mut self, table: i32, number: i32) -> Result<(), Error> {
+        self.require_table(table)?;
+        self.reserve_one()?;
         unsafe { lua_rawgeti(self.state, table, number) };
+        Ok(())
     }
 
     /// Pops a value and sets `table[number]` to it.
-    pub(crate) fn set_index(&mut self, table: i32, number: i32) {
-        self.assert_table(table);
-        assert!(self.top() > self.arguments);
-        unsafe { lua_rawseti(self.state, table, number) };
+    #[inline]
+    pub(crate) fn set_index(&mut self, table: i32, number: i32) -> Result<(), Error> {
+        self.require_table(table)?;
+        require(self.top() > self.arguments)?;
+        self.allocate(0, move |state| unsafe { lua_rawseti(state, table, number) })?;
+        Ok(())
     }
 
     /// Replaces the key on top of the stack by its value in the table, without metamethods.
-    pub(crate) fn get(&mut self, table: i32) {
-        self.assert_table(table);
-        assert!(self.top() > self.arguments);
+    #[inline]
+    pub(crate) fn get(&mut self, table: i32) -> Result<(), Error> {
+        self.require_table(table)?;
+        require(self.top() > self.arguments)?;
         unsafe { lua_rawget(self.state, table) };
+        Ok(())
     }
 
     /// Pops a key and its value above it, and writes them into the table.
     pub(crate) fn set(&mut self, table: i32) -> Result<(), Error> {
-        self.assert_table(table);
-        assert!(self.top() - self.arguments >= 2);
+        self.require_table(table)?;
+        require(self.top() - self.arguments >= 2)?;
         match self.kind(-2) {
             Kind::Nil => return Err(Error::Bare("table index is nil".into())),
             Kind::Number if self.value_number(-2).is_nan() => {
@@ -228,22 +329,25 @@ impl<'a> Frame<'a> {
             }
             _ => {}
         }
-        unsafe { lua_rawset(self.state, table) };
+        self.allocate(0, move |state| unsafe { lua_rawset(state, table) })?;
         Ok(())
     }
 
-    pub(crate) fn get_field(&mut self, table: i32, name: &str) {
+    pub(crate) fn get_field(&mut self, table: i32, name: &str) -> Result<(), Error> {
         let table = self.absolute(table);
-        self.push_bytes(name.as_bytes());
-        self.get(table);
+        self.push_bytes(name.as_bytes())?;
+        self.get(table)
     }
 
     /// Pops a value and sets the field of a table to it.
-    pub(crate) fn set_field(&mut self, table: i32, name: &str) {
+    pub(crate) fn set_field(&mut self, table: i32, name: &str) -> Result<(), Error> {
         let table = self.absolute(table);
-        self.push_bytes(name.as_bytes());
-        self.move_top_to(self.top() - 1);
-        self.set(table).expect("a name is a key");
+        self.require_table(table)?;
+        require(self.top() > self.arguments.max(table))?;
+        self.push_bytes(name.as_bytes())?;
+        unsafe { lua_insert(self.state, -2) };
+        self.allocate(0, move |state| unsafe { lua_rawset(state, table) })?;
+        Ok(())
     }
 
     pub(super) fn absolute(&self, position: i32) -> i32 {
@@ -251,92 +355,112 @@ impl<'a> Frame<'a> {
     }
 
     /// Replaces the key on top of the stack by the next key and its value. Start with nil. After
-    /// the last key, pops the key and returns false. Add no keys to the table between two calls.
-    pub(crate) fn next(&mut self, table: i32) -> bool {
-        self.assert_table(table);
-        assert!(self.top() > self.arguments);
-        self.reserve_one();
-        unsafe { lua_next(self.state, table) != 0 }
+    /// the last key, pops the key and returns false. May fail if keys were added since the last
+    /// call.
+    #[inline]
+    pub(crate) fn next(&mut self, table: i32) -> Result<bool, Error> {
+        self.require_table(table)?;
+        require(self.top() > self.arguments)?;
+        self.reserve_one()?;
+        match unsafe { lua_next(self.state, table) } {
+            ..0 => Err(Error::InvalidKey),
+            more => Ok(more != 0),
+        }
     }
 
     /// Pushes the metatable of a value. If there is none, pushes nothing and returns false.
-    pub(crate) fn get_metatable(&mut self, position: i32) -> bool {
-        assert!(self.kind(position) != Kind::Missing);
-        self.reserve_one();
-        unsafe { lua_getmetatable(self.state, position) != 0 }
+    #[inline]
+    pub(crate) fn get_metatable(&mut self, position: i32) -> Result<bool, Error> {
+        require(self.kind(position) != Kind::Missing)?;
+        self.reserve_one()?;
+        Ok(unsafe { lua_getmetatable(self.state, position) != 0 })
     }
 
     /// Pops a table or nil, and makes it the metatable of a value.
-    pub(crate) fn set_metatable(&mut self, position: i32) {
-        assert!(matches!(self.kind(-1), Kind::Table | Kind::Nil) && self.top() > self.arguments);
-        assert!(self.kind(position) != Kind::Missing);
+    pub(crate) fn set_metatable(&mut self, position: i32) -> Result<(), Error> {
+        require(matches!(self.kind(-1), Kind::Table | Kind::Nil) && self.top() > self.arguments)?;
+        require(self.kind(position) != Kind::Missing)?;
         unsafe { lua_setmetatable(self.state, position) };
+        Ok(())
     }
 
     /// Pushes the table behind a read-only view. If the value isn't a read-only view, pushes
     /// nothing and returns false.
-    pub(crate) fn get_read_only(&mut self, position: i32) -> bool {
+    pub(crate) fn get_read_only(&mut self, position: i32) -> Result<bool, Error> {
         let position = self.absolute(position);
         // Most tables have no metatable, which is quick to check.
-        if self.kind(position) != Kind::Table || !self.get_metatable(position) {
-            return false;
+        if self.kind(position) != Kind::Table || !self.get_metatable(position)? {
+            return Ok(false);
         }
         self.pop(1);
-        self.push_registry(READ_ONLY);
-        self.push_copy(position);
-        self.get(-2);
-        self.remove(-2);
+        self.push_registry(READ_ONLY)?;
+        self.push_copy(position)?;
+        self.get(-2)?;
+        self.remove(-2)?;
         let found = self.kind(-1) == Kind::Table;
         if !found {
             self.pop(1);
         }
-        found
+        Ok(found)
     }
 
     /// Registers the table on top of the stack as the read-only view of the table below it, and
     /// removes the lower table from the stack. [`get_read_only`](Frame::get_read_only) finds the
     /// lower table again.
-    pub(crate) fn replace_by_view(&mut self) {
-        assert!(self.kind(-1) == Kind::Table && self.kind(-2) == Kind::Table);
-        self.push_registry(READ_ONLY);
-        self.push_copy(-2);
-        self.push_copy(-4);
-        self.set(-3).expect("a table is a key");
+    pub(crate) fn replace_by_view(&mut self) -> Result<(), Error> {
+        require(self.kind(-1) == Kind::Table && self.kind(-2) == Kind::Table)?;
+        self.push_registry(READ_ONLY)?;
+        self.push_copy(-2)?;
+        self.push_copy(-4)?;
+        self.set(-3)?;
         self.pop(1);
-        self.remove(-2);
+        self.remove(-2)
     }
 
     /// Pops a table and makes it the global variables of the script.
-    pub(crate) fn set_globals(&mut self) {
-        assert!(self.kind(-1) == Kind::Table);
+    pub(crate) fn set_globals(&mut self) -> Result<(), Error> {
+        require(self.kind(-1) == Kind::Table)?;
         unsafe { lua_replace(self.state, LUA_GLOBALSINDEX) };
+        Ok(())
     }
 
-    pub(super) fn remove(&mut self, position: i32) {
-        assert!(self.absolute(position) > self.arguments);
+    pub(super) fn remove(&mut self, position: i32) -> Result<(), Error> {
+        require(self.absolute(position) > self.arguments)?;
         unsafe { lua_remove(self.state, position) };
+        Ok(())
     }
 
     /// Pushes a value from Lua's registry, which scripts can't see.
-    pub(super) fn push_registry(&mut self, slot: c_int) {
-        self.reserve_one();
+    #[inline]
+    pub(super) fn push_registry(&mut self, slot: c_int) -> Result<(), Error> {
+        self.reserve_one()?;
         unsafe { lua_rawgeti(self.state, LUA_REGISTRYINDEX, slot) };
+        Ok(())
     }
 
-    pub(super) fn set_registry(&mut self, slot: c_int) {
-        assert!(self.top() > self.arguments);
-        unsafe { lua_rawseti(self.state, LUA_REGISTRYINDEX, slot) };
+    pub(super) fn set_registry(&mut self, slot: c_int) -> Result<(), Error> {
+        require(self.top() > self.arguments)?;
+        self.allocate(0, move |state| unsafe { lua_rawseti(state, LUA_REGISTRYINDEX, slot) })?;
+        Ok(())
     }
 
     /// Pops a function, and stores it under this number for the library that is being loaded.
-    pub(crate) fn set_callback(&mut self, number: usize) {
-        self.set_registry(CALLBACKS + number as c_int);
+    pub(crate) fn set_callback(&mut self, number: usize) -> Result<(), Error> {
+        self.set_registry(CALLBACKS + number as c_int)
     }
 
-    /// Pushes the function that records where an error was raised. Lua calls it for each error of a
-    /// protected call.
-    pub(super) fn push_note_place(&mut self) {
-        self.reserve_one();
-        unsafe { lua_pushcfunction(self.state, note_place) };
+    pub(super) fn push_c_function(&mut self, function: lua_CFunction) -> Result<(), Error> {
+        self.reserve_one()?;
+        self.allocate(0, move |state| unsafe { lua_pushcfunction(state, function) })?;
+        Ok(())
     }
+}
+
+/// Checks a condition that every library function should ensure. A violation fails the tests and
+/// fuzzers, but in a release build it only fails the script.
+#[inline]
+#[allow(clippy::disallowed_macros, reason = "only in debug builds")]
+pub(super) fn require(condition: bool) -> Result<(), Error> {
+    debug_assert!(condition, "a library function has misused its stack");
+    if condition { Ok(()) } else { Err(Error::Misuse) }
 }

@@ -6,6 +6,8 @@
 //! always arrays or strings, whose addresses Lua never hashes, so they can be placed anywhere.
 
 #![expect(unsafe_code, reason = "an allocator: `resize` states which blocks it may touch")]
+#![expect(clippy::disallowed_macros, reason = "a failure of this machine must stop this replica")]
+#![expect(clippy::indexing_slicing, reason = "a test checks the class of every size")]
 
 use std::{
     alloc::{Layout, handle_alloc_error},
@@ -134,7 +136,7 @@ impl Heap {
             return None;
         }
         // SAFETY: the range is used up to this length, and nothing writes to it now.
-        let bytes = unsafe { std::slice::from_raw_parts(self.range, self.end.get()) }.to_vec();
+        let bytes = unsafe { std::slice::from_raw_parts(self.range, self.end.get()) }.into();
         Some(Image { bytes, free: std::array::from_fn(|class| self.free[class].get()) })
     }
 

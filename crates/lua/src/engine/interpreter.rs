@@ -36,9 +36,9 @@ pub struct Interpreter {
     /// functions it registered.
     libraries: BTreeMap<Vec<u8>, (Image, Rc<[Function]>)>,
     compiled_bytes: usize,
-    /// The memory limits under which the cached entries were compiled. Compilation might fail under
-    /// other limits, so a change clears the cache. The cost limit may change freely, because each
-    /// image records its own cost.
+    /// The memory limits and metering under which the cached entries were compiled. Compilation
+    /// might end differently under others, so a change clears the cache. The cost limit may change
+    /// freely, because each image records its own cost.
     compiled_bounds: Bounds,
 }
 
@@ -84,9 +84,10 @@ impl Interpreter {
     ///
     /// If the operating system refuses 8 GiB of address space, or if the arithmetic of this build
     /// differs from that of the other replicas.
+    #[expect(clippy::expect_used, reason = "no script is involved")]
     pub fn new() -> Interpreter {
         let run = Box::new(Run::new());
-        let opened = CallState::open(&run);
+        let opened = CallState::open(&run).expect("the libraries fit the default bounds");
         let state = opened.frame.state;
         let empty = opened.save().expect("Lua without a script is small");
         drop(opened);
@@ -196,7 +197,7 @@ impl Interpreter {
         state.compile(text)?;
         if let Some(image) = state.save() {
             self.compiled_bytes += text.len() + image.bytes();
-            self.compiled.insert(text.to_vec(), image);
+            self.compiled.insert(text.into(), image);
         }
         Ok(state)
     }
@@ -221,7 +222,7 @@ impl Interpreter {
         let functions: Rc<[Function]> = loaded?.into();
         if let Some(image) = state.save() {
             self.compiled_bytes += text.len() + image.bytes();
-            self.libraries.insert(text.to_vec(), (image, functions.clone()));
+            self.libraries.insert(text.into(), (image, functions.clone()));
         }
         Ok((state, functions))
     }
@@ -239,6 +240,7 @@ impl Interpreter {
     /// Checks that Lua's arithmetic doesn't depend on the CPU or the C library. A compiler
     /// flag in `build.rs` ensures the first result. [`power`](super::power) ensures the second:
     /// with glibc's `pow`, the last digit of this result would be 4.
+    #[expect(clippy::disallowed_macros, reason = "checks the build")]
     fn check_arithmetic(&mut self) {
         let text = b"return {{double = 5 % 0.1}, {double = 1.1 ^ 4}}";
         let script: Script<'_, &[u8]> = Script { text, keys: &[], arguments: &[], seed: 0 };

@@ -5,10 +5,12 @@
 //! ([`Native`]) therefore return their errors, and [`enter`] raises them once the function's locals
 //! have been dropped. No Lua API call can jump while a library function is running, because:
 //!
-//! - The allocator grants every request. It only records an exceeded limit, which aborts the script
-//!   at the function's next check or when it returns.
+//! - A call that may allocate much runs under a [`guard`], which catches the allocator's refusal.
+//!   Otherwise, the allocator grants the request and records an exceeded limit. In both cases, the
+//!   [`Frame`] returns an error.
 //! - A [`Frame`] accesses tables without metamethods, and calls Lua functions only in protected
 //!   mode.
+//! - `lua_next` and `lua_pcall` are patched to return the errors that they would raise.
 //! - Scripts can't create finalizers, since `newproxy` isn't available.
 
 #![expect(
@@ -47,6 +49,14 @@ pub(crate) enum Error {
     Value,
     /// The value on top of the stack, propagated from a function that this library function called.
     PassedOn,
+    /// The function's stack has reached Lua's limit of 8,000 values.
+    StackFull,
+    /// A table has lost the key at which its traversal was to continue.
+    InvalidKey,
+    /// The function has used its [`Frame`] incorrectly, which is a bug in this crate.
+    Misuse,
+    /// The script is being aborted, and there was no memory for the error of a protected call.
+    OutOfMemory,
     /// The script is being aborted.
     Stopping,
 }
@@ -74,6 +84,8 @@ pub(super) const INSTRUCTIONS_PER_COUNT: c_int = 1000;
 
 /// Cost of calling a library function.
 const CALL_COST: usize = 4;
+/// A call with more arguments than this pays for each of them.
+const FREE_ARGUMENTS_MAX: i32 = 16;
 pub(super) const PROTECTED_CALL_COST: usize = 10;
 pub(super) const ERROR_COST: usize = 50;
 
@@ -102,7 +114,7 @@ pub(super) unsafe extern "C" fn allocate(
     unsafe {
         let run = &*run.cast::<Run>();
         // Lua requires that a block can always shrink.
-        if new > old && run.admit(new).is_err() && !run.in_native.get() {
+        if new > old && run.admit(new).is_err() && !run.grants_all.get() {
             return std::ptr::null_mut();
         }
         run.resized(old, new);
@@ -110,28 +122,52 @@ pub(super) unsafe extern "C" fn allocate(
     }
 }
 
+/// Makes a call of Lua's API in which the allocator may refuse a request. Returns `None` if it did.
+///
+/// # Safety
+///
+/// The state exists, and `call` does nothing but call Lua. Since it's `Copy`, it owns nothing that
+/// would have to be dropped.
+pub(super) unsafe fn guard<T: Copy, F: Fn() -> T + Copy>(state: *mut lua_State, call: F) -> Option<T> {
+    unsafe extern "C-unwind" fn invoke<T, F: Fn() -> T>(_: *mut lua_State, data: *mut c_void) {
+        // SAFETY: `guard` passes this pair.
+        let (call, result) = unsafe { &mut *data.cast::<(F, Option<T>)>() };
+        *result = Some(call());
+    }
+    let mut data = (call, None::<T>);
+    unsafe { lua_try(state, invoke::<T, F>, (&raw mut data).cast()) };
+    data.1
+}
+
+/// A function of Lua's API that raises an error.
+type Raise = unsafe extern "C-unwind" fn(*mut lua_State) -> !;
+
 /// Calls the library function in the first upvalue.
 pub(super) unsafe extern "C-unwind" fn enter(state: *mut lua_State) -> c_int {
-    // SAFETY: `call_native` has dropped all values when `lua_error` jumps over this function.
+    // SAFETY: `call_native` has dropped all values when the error is raised.
     unsafe {
         match call_native(state) {
-            Some(results) => results,
-            None => lua_error(state),
+            Ok(results) => results,
+            Err(raise) => raise(state),
         }
     }
 }
 
-/// Returns the number of results, or `None` if there is an error on top of the stack.
-unsafe fn call_native(state: *mut lua_State) -> Option<c_int> {
+/// Returns the number of results, or the function that raises the error.
+unsafe fn call_native(state: *mut lua_State) -> Result<c_int, Raise> {
     // SAFETY: only `Frame::push_function` creates closures of `enter`, and their first upvalue is a
     // `Native`.
     unsafe {
         let run = run_of(state);
         let native = lua_touserdata(state, lua_upvalueindex(1));
         let native = std::mem::transmute::<*mut c_void, Native>(native);
-        run.in_native.set(true);
+        run.grants_all.set(true);
         let mut frame = Frame::new(state, run);
-        let returned = match run.charge(CALL_COST) {
+        let mut charged = run.charge(CALL_COST);
+        if frame.arguments > FREE_ARGUMENTS_MAX {
+            charged = charged.and(run.surcharge(frame.arguments as usize));
+        }
+        let returned = match charged {
             Ok(()) => catch_unwind(AssertUnwindSafe(|| native(&mut frame))),
             Err(Stopping) => Ok(Err(Error::Stopping)),
         };
@@ -140,16 +176,34 @@ unsafe fn call_native(state: *mut lua_State) -> Option<c_int> {
             run.stop(Stop::Panic);
             Err(Error::Stopping)
         });
-        let returned = match run.check() {
-            Ok(()) => returned.map_err(|error| frame.push_error(error)).ok(),
-            Err(Stopping) => {
-                lua_pushnil(state);
-                None
+        match returned {
+            Ok(results) if run.check().is_ok() => {
+                run.grants_all.set(false);
+                Ok(results)
             }
-        };
-        run.in_native.set(false);
-        returned
+            Ok(_) => Err(prepare_error(&mut frame, Error::Stopping)),
+            Err(error) => Err(prepare_error(&mut frame, error)),
+        }
     }
+}
+
+/// Ends a library function that has failed, and returns the function that raises its error.
+#[cold]
+fn prepare_error(frame: &mut Frame<'_>, error: Error) -> Raise {
+    let run = frame.run;
+    let (raise, grants_all): (Raise, bool) = match error {
+        Error::InvalidKey => (lua_keyerror, run.grants_all_after_invalid_key()),
+        Error::OutOfMemory => (lua_memoryerror, false),
+        error => {
+            if run.check().is_err() || frame.push_error(error).is_err() {
+                // SAFETY: the error is raised before anything else is pushed.
+                unsafe { lua_pushabort(frame.state) };
+            }
+            (lua_error, false)
+        }
+    };
+    run.grants_all.set(grants_all);
+    raise
 }
 
 /// Charges for [`INSTRUCTIONS_PER_COUNT`] instructions. Lua calls this function each time it has
@@ -190,8 +244,8 @@ unsafe fn place_of_caller(state: *mut lua_State) -> Option<Place> {
         while lua_getstack(state, level, &mut record) != 0 {
             lua_getinfo(state, c"Sl".as_ptr(), &mut record);
             if CStr::from_ptr(record.what) != c"C" {
-                let source = CStr::from_ptr(record.source).to_bytes();
-                let source = source[..source.len().min(SOURCE_BYTES_MAX)].to_vec();
+                let length = libc::strnlen(record.source, SOURCE_BYTES_MAX);
+                let source = std::slice::from_raw_parts(record.source.cast::<u8>(), length).into();
                 return Some(Place { source, line: record.currentline });
             }
             level += 1;

@@ -1,4 +1,6 @@
-//! A string buffer that is subject to the script's memory limits.
+//! Buffers that are subject to the script's memory limits.
+
+#![expect(clippy::disallowed_methods, reason = "these types admit their memory first")]
 
 use super::run::{Run, Stop, Stopping};
 use crate::Bound;
@@ -75,4 +77,42 @@ impl Drop for Output<'_> {
     fn drop(&mut self) {
         self.run.buffer_resized(self.admitted, 0);
     }
+}
+
+/// A temporary concatenation, which [holds](Run::hold) its memory until it's dropped.
+pub(crate) struct Joined<'a> {
+    run: &'a Run,
+    bytes: Vec<u8>,
+}
+
+impl<'a> Joined<'a> {
+    pub(crate) fn new(run: &'a Run, parts: &[&[u8]]) -> Result<Joined<'a>, Stopping> {
+        run.hold(parts.iter().map(|part| part.len()).sum())?;
+        Ok(Joined { run, bytes: parts.concat() })
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Joined<'_> {
+    fn drop(&mut self) {
+        self.run.release(self.bytes.len());
+    }
+}
+
+/// Appends an element that has already been counted, and [holds](Run::hold) the list's spare
+/// capacity for the rest of the script.
+#[inline]
+pub(crate) fn append<T>(run: &Run, list: &mut Vec<T>, element: T) -> Result<(), Stopping> {
+    // The length decides, because replicas can't rely on having the same capacity.
+    if list.is_empty() || (list.len() >= 4 && list.len().is_power_of_two()) {
+        let more = list.len().max(4);
+        run.hold(more * size_of::<T>())?;
+        list.reserve_exact(more);
+    }
+    run.release(size_of::<T>());
+    list.push(element);
+    Ok(())
 }

@@ -13,7 +13,7 @@ use std::ffi::{CStr, c_int};
 use super::{
     c::*,
     frame::Frame,
-    native::{INSTRUCTIONS_PER_COUNT, PROTECTED_CALL_COST, run_of},
+    native::{Error, INSTRUCTIONS_PER_COUNT, PROTECTED_CALL_COST, guard, run_of},
 };
 
 type Function = unsafe extern "C-unwind" fn(*mut lua_State) -> c_int;
@@ -31,21 +31,21 @@ const COROUTINE: [(&str, Function); 6] = [
 
 impl Frame<'_> {
     /// Adds `next`, `pcall` and `xpcall` to the table on top of the stack.
-    pub(crate) fn set_protected_functions(&mut self) {
-        self.set_c_functions(&BASE);
+    pub(crate) fn set_protected_functions(&mut self) -> Result<(), Error> {
+        self.set_c_functions(&BASE)
     }
 
     /// Adds the functions of the library `coroutine` to the table on top of the stack.
-    pub(crate) fn set_coroutine_functions(&mut self) {
-        self.set_c_functions(&COROUTINE);
+    pub(crate) fn set_coroutine_functions(&mut self) -> Result<(), Error> {
+        self.set_c_functions(&COROUTINE)
     }
 
-    fn set_c_functions(&mut self, functions: &[(&str, Function)]) {
+    fn set_c_functions(&mut self, functions: &[(&str, Function)]) -> Result<(), Error> {
         for (name, function) in functions {
-            assert!(self.reserve(1));
-            unsafe { lua_pushcfunction(self.state, *function) };
-            self.set_field(-2, name);
+            self.push_c_function(*function)?;
+            self.set_field(-2, name)?;
         }
+        Ok(())
     }
 }
 
@@ -64,14 +64,27 @@ unsafe fn charge_call(state: *mut lua_State) {
     }
 }
 
+/// Makes a protected call, charges for it, and returns its status.
+unsafe fn call_protected(state: *mut lua_State, arguments: c_int, handler: c_int) -> c_int {
+    unsafe {
+        let status = lua_pcall(state, arguments, LUA_MULTRET, handler);
+        if status == LUA_ERRLOST {
+            lua_memoryerror(state);
+        }
+        charge_call(state);
+        status
+    }
+}
+
 unsafe extern "C-unwind" fn next(state: *mut lua_State) -> c_int {
     unsafe {
         luaL_checktype(state, 1, LUA_TTABLE);
         lua_settop(state, 2);
-        if lua_next(state, 1) != 0 {
-            return 2;
+        match lua_next(state, 1) {
+            1.. => return 2,
+            0 => lua_pushnil(state),
+            _ => lua_keyerror(state),
         }
-        lua_pushnil(state);
     }
     1
 }
@@ -81,8 +94,7 @@ unsafe extern "C-unwind" fn next(state: *mut lua_State) -> c_int {
 unsafe extern "C-unwind" fn pcall(state: *mut lua_State) -> c_int {
     unsafe {
         luaL_checkany(state, 1);
-        let status = lua_pcall(state, lua_gettop(state) - 1, LUA_MULTRET, 0);
-        charge_call(state);
+        let status = call_protected(state, lua_gettop(state) - 1, 0);
         if status != LUA_OK && lua_type(state, -1) == LUA_TTABLE {
             lua_pushstring(state, c"err".as_ptr());
             lua_rawget(state, -2);
@@ -102,8 +114,7 @@ unsafe extern "C-unwind" fn xpcall(state: *mut lua_State) -> c_int {
         lua_settop(state, 2);
         lua_pushcclosure(state, handle_error, 1);
         lua_insert(state, 1); // the error function comes first
-        let status = lua_pcall(state, 0, LUA_MULTRET, 1);
-        charge_call(state);
+        let status = call_protected(state, 0, 1);
         lua_remove(state, 1);
         return_status(state, status)
     }
@@ -232,7 +243,10 @@ unsafe fn resume_with(state: *mut lua_State, coroutine: *mut lua_State, argument
         }
         lua_xmove(state, coroutine, arguments);
         lua_setlevel(state, coroutine);
-        let status = lua_resume(coroutine, arguments);
+        // Lua allocates some error messages while the coroutine isn't protected.
+        let Some(status) = guard(coroutine, move || lua_resume(coroutine, arguments)) else {
+            lua_memoryerror(state)
+        };
         charge_call(state);
         if status != LUA_OK && status != LUA_YIELD {
             lua_xmove(coroutine, state, 1);

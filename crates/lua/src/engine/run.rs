@@ -1,6 +1,12 @@
 //! Per-call counters and settings.
+//!
+//! Feature level 1 is frozen, and that includes when [`Run::charge`] and [`Run::admit`] are called:
+//! even a charge of 0 can move the point at which a script is stopped. Later charges go through
+//! [`metering`], which is the only module that knows the level.
 
 #![expect(unsafe_code, reason = "the host and Lua's counter have no lifetimes here")]
+
+mod metering;
 
 use std::{any::Any, cell::Cell, ptr::NonNull};
 
@@ -27,13 +33,17 @@ pub(crate) struct Run {
     /// Address of Lua's counter of steps inside of long instructions. These steps are part of the
     /// cost.
     worked: *mut usize,
+    /// Bytes that library functions have read, but that aren't part of `cost` yet.
+    unpaid_bytes: Cell<usize>,
+    /// See [`Run::needs_guard`].
+    unguarded_bytes_max: Cell<usize>,
     /// Bytes that Lua has requested for its current blocks.
     held: Cell<usize>,
     /// Memory outside of the heap: the reply, and strings that library functions are building.
     buffer_bytes: Cell<usize>,
     stop: Cell<Option<Stop>>,
-    /// Whether a library function is running: see [`native`](super::native).
-    pub(super) in_native: Cell<bool>,
+    /// Whether the allocator must grant every request: see [`native`](super::native).
+    pub(super) grants_all: Cell<bool>,
     /// Source and line of the last error. If `error_is_placed` is set, a function is passing on the
     /// error of another function, and `error_place` stays unchanged.
     pub(super) error_place: Cell<Option<Place>>,
@@ -74,10 +84,12 @@ impl Run {
             cost: Cell::new(0),
             next_report: Cell::new(0),
             worked: lua_worked(),
+            unpaid_bytes: Cell::new(0),
+            unguarded_bytes_max: Cell::new(0),
             held: Cell::new(0),
             buffer_bytes: Cell::new(0),
             stop: Cell::new(None),
-            in_native: Cell::new(false),
+            grants_all: Cell::new(false),
             error_place: Cell::new(None),
             error_is_placed: Cell::new(false),
             panic: Cell::new(None),
@@ -93,6 +105,7 @@ impl Run {
     pub(super) fn begin(&self, bounds: Bounds) {
         self.set_counters((0, 0));
         self.set_bounds(bounds);
+        self.begin_metering();
         self.buffer_bytes.set(0);
         self.stop.set(None);
         self.error_place.set(None);
@@ -116,6 +129,7 @@ impl Run {
 
     pub(super) fn set_counters(&self, (cost, held): (u64, usize)) {
         self.take_worked();
+        self.unpaid_bytes.set(0);
         self.cost.set(cost);
         self.held.set(held);
     }
@@ -207,7 +221,10 @@ impl Run {
         work: impl FnOnce(&mut dyn Host) -> Result<T, Stopped>,
     ) -> Result<T, Stopping> {
         // The host is taken out, so nothing else can reach it during the call.
-        let mut host = self.host.take().expect("a script runs only with a host");
+        let Some(mut host) = self.host.take() else {
+            self.stop(Stop::Host);
+            return Err(Stopping);
+        };
         // SAFETY: the host is stored here only while the interpreter borrows it.
         let result = work(unsafe { host.as_mut() });
         self.host.set(Some(host));

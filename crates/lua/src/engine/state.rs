@@ -1,19 +1,20 @@
 //! The life cycle of the Lua state during one call: open or restore, run, and close.
 
 #![expect(unsafe_code, reason = "creates, copies and frees Lua's state")]
+#![expect(clippy::disallowed_methods, reason = "`CallState::message` admits the copies of an error")]
 
 use std::ptr;
 
 use super::{
     c::*,
-    frame::{Frame, Kind},
+    frame::{Frame, Kind, require},
     heap,
     interpreter::{Failure, Script},
-    native::{Error, INSTRUCTIONS_PER_COUNT, allocate, count},
+    native::{Error, INSTRUCTIONS_PER_COUNT, allocate, count, note_place},
     run::{Run, Stop},
 };
 use crate::{
-    Bounds, Function, Value, flags,
+    Bounds, Function, Metering, Value, flags,
     libraries::{self, base::describe, functions, redis::sha1_hex, reply},
 };
 
@@ -54,27 +55,28 @@ pub(super) struct CallState<'a> {
 }
 
 impl<'a> CallState<'a> {
-    pub(super) fn open(run: &'a Run) -> CallState<'a> {
-        run.begin(Bounds::default());
+    pub(super) fn open(run: &'a Run) -> Result<CallState<'a>, Error> {
+        // All levels start from the same image, whose layout scripts can observe.
+        run.begin(Bounds { metering: Metering::Level1, ..Bounds::default() });
         // The allocator grants every request while this is set, so no call here fails.
-        run.in_native.set(true);
+        run.grants_all.set(true);
         // SAFETY: the interpreter keeps the run as long as the state.
         let mut frame = unsafe {
             let state = lua_newstate(allocate, ptr::from_ref(run).cast_mut().cast());
-            assert!(!state.is_null(), "the allocator grants every request");
+            require(!state.is_null())?;
             lua_sethook(state, Some(count), LUA_MASKCOUNT, INSTRUCTIONS_PER_COUNT);
             Frame::new(state, run)
         };
-        frame.push_note_place();
-        frame.set_registry(NOTE_PLACE);
-        frame.push_table(0, 16);
-        frame.set_registry(READ_ONLY);
-        libraries::open(&mut frame);
-        frame.set_registry(GLOBALS);
+        frame.push_c_function(note_place)?;
+        frame.set_registry(NOTE_PLACE)?;
+        frame.push_table(0, 16)?;
+        frame.set_registry(READ_ONLY)?;
+        libraries::open(&mut frame)?;
+        frame.set_registry(GLOBALS)?;
         // Without garbage at the start, most scripts end before Lua's first garbage collection.
         frame.collect_garbage();
         run.set_counters((START_COST, run.held()));
-        CallState { frame }
+        Ok(CallState { frame })
     }
 
     /// Restores Lua to the moment when an image was saved.
@@ -83,7 +85,7 @@ impl<'a> CallState<'a> {
         // nothing uses the memory.
         unsafe { run.heap.restore(&image.heap) };
         run.set_counters(image.counters);
-        run.in_native.set(true);
+        run.grants_all.set(true);
         CallState { frame: Frame { state, run, arguments: 0 } }
     }
 
@@ -94,14 +96,16 @@ impl<'a> CallState<'a> {
     }
 
     pub(super) fn run<T: AsRef<[u8]>>(&mut self, script: &Script<'_, T>) -> Result<Value, Failure> {
-        let frame = &mut self.frame;
-        frame.push_registry(GLOBALS);
-        for (name, values) in [("KEYS", script.keys), ("ARGV", script.arguments)] {
-            push_texts(frame, values);
-            frame.set_field(-2, name);
-        }
-        frame.pop(1);
-        self.call_top(0, || sha1_hex(script.text))
+        let push_inputs = |frame: &mut Frame<'_>| {
+            frame.push_registry(GLOBALS)?;
+            for (name, values) in [("KEYS", script.keys), ("ARGV", script.arguments)] {
+                push_texts(frame, values)?;
+                frame.set_field(-2, name)?;
+            }
+            frame.pop(1);
+            Ok(0)
+        };
+        self.call(push_inputs, || sha1_hex(script.text))
     }
 
     /// Calls a function of the library that was loaded. The function gets the script's keys and
@@ -112,16 +116,25 @@ impl<'a> CallState<'a> {
         name: &str,
         script: &Script<'_, T>,
     ) -> Result<Value, Failure> {
-        self.frame.push_registry(CALLBACKS + number as i32);
-        push_texts(&mut self.frame, script.keys);
-        push_texts(&mut self.frame, script.arguments);
-        self.call_top(2, || name.to_string())
+        let push_inputs = |frame: &mut Frame<'_>| {
+            frame.push_registry(CALLBACKS + number as i32)?;
+            push_texts(frame, script.keys)?;
+            push_texts(frame, script.arguments)?;
+            Ok(2)
+        };
+        self.call(push_inputs, || name.to_string())
     }
 
-    /// Calls the function that lies below its arguments on the stack. `name` appears in errors.
-    fn call_top(&mut self, arguments: i32, name: impl FnOnce() -> String) -> Result<Value, Failure> {
+    /// Calls a function. `push_inputs` leaves the function and its arguments on the stack, and
+    /// returns the number of arguments. `name` appears in errors.
+    fn call(
+        &mut self,
+        push_inputs: impl FnOnce(&mut Frame<'_>) -> Result<i32, Error>,
+        name: impl FnOnce() -> String,
+    ) -> Result<Value, Failure> {
         let frame = &mut self.frame;
-        let result = frame.call(arguments, 1).and_then(|()| reply::pop_value(frame, 0));
+        let result = push_inputs(frame).and_then(|arguments| frame.call(arguments, 1));
+        let result = result.and_then(|()| reply::pop_value(frame, 0));
         let result = result.and_then(|value| frame.run.check().map(|()| value).map_err(Error::from));
         result.map_err(|error| self.failure(error, name))
     }
@@ -137,9 +150,7 @@ impl<'a> CallState<'a> {
         self.compile_from(text, start, b"@user_function", "Error compiling function")?;
         let run = self.frame.run;
         run.functions.set(Some(Vec::new()));
-        functions::push_globals(&mut self.frame);
-        self.set_visible_globals();
-        let result = self.frame.call(0, 0);
+        let result = self.run_library();
         run.error_place.set(None);
         if let Err(error) = result {
             return Err(match self.failure(error, String::new) {
@@ -149,8 +160,6 @@ impl<'a> CallState<'a> {
                 other => other,
             });
         }
-        self.frame.push_registry(GLOBALS);
-        self.set_visible_globals();
         self.frame.collect_garbage();
         let functions = run.functions.take().unwrap_or_default();
         if functions.is_empty() {
@@ -160,43 +169,54 @@ impl<'a> CallState<'a> {
         }
     }
 
+    /// Calls the compiled library, which sees only the globals for loading.
+    fn run_library(&mut self) -> Result<(), Error> {
+        functions::push_globals(&mut self.frame)?;
+        self.set_visible_globals()?;
+        self.frame.call(0, 0)?;
+        self.frame.push_registry(GLOBALS)?;
+        self.set_visible_globals()
+    }
+
     /// Pops a table and makes it the table in which scripts look up global variables.
-    fn set_visible_globals(&mut self) {
+    fn set_visible_globals(&mut self) -> Result<(), Error> {
         let frame = &mut self.frame;
-        frame.push_registry(GLOBALS);
-        frame.get_field(-1, "_G");
-        frame.get_metatable(-1);
-        frame.push_copy(-4);
-        frame.set_field(-2, "__index");
+        frame.push_registry(GLOBALS)?;
+        frame.get_field(-1, "_G")?;
+        frame.get_metatable(-1)?;
+        frame.push_copy(-4)?;
+        frame.set_field(-2, "__index")?;
         frame.pop(4);
+        Ok(())
     }
 
     /// Compiles `text[start..]` and leaves the function on the stack.
     fn compile_from(&mut self, text: &[u8], start: usize, name: &[u8], problem: &str) -> Result<(), Failure> {
-        match self.frame.compile(&text[start..], name) {
+        match self.frame.compile(text.get(start..).unwrap_or_default(), name) {
             Ok(true) => {
                 self.frame.collect_garbage();
                 Ok(())
             }
-            Ok(false) => {
-                let message = self.frame.value_bytes(-1).unwrap_or_default();
-                let message = [b"ERR ", problem.as_bytes(), b": ", message].concat();
-                Err(Failure::Error(reply::as_line(&message)))
-            }
+            Ok(false) => Err(match self.message(&format!("ERR {problem}: ")) {
+                Ok(message) => Failure::Error(reply::as_line(&message.unwrap_or_default())),
+                Err(error) => self.failure(error, String::new),
+            }),
             Err(error) => Err(self.failure(error, || sha1_hex(text))),
         }
     }
 
     /// Converts an error to a failure. The value of the error may be on top of the stack.
     fn failure(&mut self, error: Error, name: impl FnOnce() -> String) -> Failure {
-        match self.frame.run.stopped() {
-            Some(Stop::Bound(bound)) => return Failure::Exceeded(bound),
-            Some(Stop::Host | Stop::Panic) => return Failure::Stopped,
-            None => {}
-        }
-        let mut message = match error {
-            Error::Text(text) | Error::Bare(text) => format!("ERR {text}").into_bytes(),
-            _ => self.raised_message(),
+        let message = self.frame.run.check().map_err(Error::from).and_then(|()| match error {
+            Error::Text(text) | Error::Bare(text) => Ok(format!("ERR {text}").into_bytes()),
+            Error::Value | Error::PassedOn => self.raised_message(),
+            other => Err(other),
+        });
+        let mut message = match (message, self.frame.run.stopped()) {
+            (Ok(message), _) => message,
+            (Err(_), Some(Stop::Bound(bound))) => return Failure::Exceeded(bound),
+            (Err(_), Some(Stop::Host | Stop::Panic)) => return Failure::Stopped,
+            (Err(_), None) => b"ERR internal error in the interpreter".into(),
         };
         if let Some(place) = self.frame.run.error_place.take() {
             message.extend_from_slice(format!(" script: {}, on ", name()).as_bytes());
@@ -208,26 +228,35 @@ impl<'a> CallState<'a> {
 
     /// Text of the error on top of the stack. `redis.call` raises tables with the text in the field
     /// `err`.
-    fn raised_message(&mut self) -> Vec<u8> {
-        let frame = &mut self.frame;
-        if frame.kind(-1) == Kind::Table {
-            frame.get_field(-1, "err");
-            let text = frame.value_bytes(-1);
-            return text.unwrap_or(b"ERR unknown error").to_vec();
+    fn raised_message(&mut self) -> Result<Vec<u8>, Error> {
+        if self.frame.kind(-1) == Kind::Table {
+            self.frame.get_field(-1, "err")?;
+            return Ok(self.message("")?.unwrap_or_else(|| b"ERR unknown error".into()));
         }
-        match frame.value_bytes(-1) {
-            Some(text) => [b"ERR ", text].concat(),
-            None => format!("ERR {}", describe(frame, -1)).into_bytes(),
+        match self.message("ERR ")? {
+            Some(message) => Ok(message),
+            None => Ok(format!("ERR {}", describe(&self.frame, -1)?).into_bytes()),
         }
+    }
+
+    /// Copies the string or number on top of the stack, with a prefix. Returns `None` for other
+    /// types.
+    fn message(&mut self, prefix: &str) -> Result<Option<Vec<u8>>, Error> {
+        let run = self.frame.run;
+        let Some(text) = self.frame.value_bytes(-1)? else { return Ok(None) };
+        // The copy doubles its capacity when the place is appended, and is then copied as a line.
+        run.hold(3 * text.len())?;
+        Ok(Some([prefix.as_bytes(), text].concat()))
     }
 }
 
-fn push_texts<T: AsRef<[u8]>>(frame: &mut Frame<'_>, texts: &[T]) {
-    frame.push_table(texts.len(), 0);
+fn push_texts<T: AsRef<[u8]>>(frame: &mut Frame<'_>, texts: &[T]) -> Result<(), Error> {
+    frame.push_table(texts.len(), 0)?;
     for (index, text) in (1..).zip(texts) {
-        frame.push_bytes(text.as_ref());
-        frame.set_index(-2, index);
+        frame.push_bytes(text.as_ref())?;
+        frame.set_index(-2, index)?;
     }
+    Ok(())
 }
 
 impl Drop for CallState<'_> {

@@ -1,10 +1,7 @@
 //! Global functions that belong to no library, such as `tostring`.
 
 use super::Functions;
-use crate::{
-    engine::{Error, Frame, Kind, Returned, output::Output},
-    number::general,
-};
+use crate::engine::{Error, Frame, Kind, Returned, output::Output};
 
 pub(super) const FUNCTIONS: &Functions = &[
     ("assert", assert),
@@ -26,38 +23,38 @@ pub(super) const FUNCTIONS: &Functions = &[
 ];
 
 /// Adds `pairs` and `ipairs` to the table of globals on top of the stack.
-pub(super) fn set_iterators(frame: &mut Frame<'_>) {
-    frame.get_field(-1, "next");
-    frame.push_function(pairs, 1);
-    frame.set_field(-2, "pairs");
-    frame.push_function(ipairs_next, 0);
-    frame.push_function(ipairs, 1);
-    frame.set_field(-2, "ipairs");
+pub(super) fn set_iterators(frame: &mut Frame<'_>) -> Result<(), Error> {
+    frame.get_field(-1, "next")?;
+    frame.push_function(pairs, 1)?;
+    frame.set_field(-2, "pairs")?;
+    frame.push_function(ipairs_next, 0)?;
+    frame.push_function(ipairs, 1)?;
+    frame.set_field(-2, "ipairs")
 }
 
 /// Returns `next, table, nil`.
 fn pairs(frame: &mut Frame<'_>) -> Returned {
     frame.table(1)?;
-    frame.push_upvalue(1);
-    frame.push_copy(1);
-    frame.push_nil();
+    frame.push_upvalue(1)?;
+    frame.push_copy(1)?;
+    frame.push_nil()?;
     Ok(3)
 }
 
 /// Returns `ipairs_next, table, 0`.
 fn ipairs(frame: &mut Frame<'_>) -> Returned {
     frame.table(1)?;
-    frame.push_upvalue(1);
-    frame.push_copy(1);
-    frame.push_number(0.0);
+    frame.push_upvalue(1)?;
+    frame.push_copy(1)?;
+    frame.push_number(0.0)?;
     Ok(3)
 }
 
 fn ipairs_next(frame: &mut Frame<'_>) -> Returned {
     let index = frame.int(2)?.wrapping_add(1);
     frame.table(1)?;
-    frame.push_number(index.into());
-    frame.get_index(1, index);
+    frame.push_number(index.into())?;
+    frame.get_index(1, index)?;
     Ok(if frame.kind(-1) == Kind::Nil { 0 } else { 2 })
 }
 
@@ -77,9 +74,9 @@ fn error(frame: &mut Frame<'_>) -> Returned {
         return raise_text(frame, level, message);
     }
     if frame.argument_count() == 0 {
-        frame.push_nil();
+        frame.push_nil()?;
     } else {
-        frame.push_copy(1);
+        frame.push_copy(1)?;
     }
     Err(Error::Value)
 }
@@ -90,21 +87,21 @@ fn raise_text(frame: &mut Frame<'_>, level: i32, message: &[u8]) -> Returned {
     let mut text = Output::new(frame.run);
     text.extend(frame.place(level).as_bytes())?;
     text.extend(message)?;
-    frame.push_bytes(text.bytes());
+    frame.push_bytes(text.bytes())?;
     Err(Error::Value)
 }
 
 fn get_metatable(frame: &mut Frame<'_>) -> Returned {
     frame.any(1)?;
-    if !frame.get_metatable(1) {
-        frame.push_nil();
+    if !frame.get_metatable(1)? {
+        frame.push_nil()?;
         return Ok(1);
     }
-    frame.get_field(-1, "__metatable");
+    frame.get_field(-1, "__metatable")?;
     if frame.kind(-1) == Kind::Nil {
         frame.pop(1);
-        if frame.get_read_only(1) {
-            frame.push_nil();
+        if frame.get_read_only(1)? {
+            frame.push_nil()?;
         }
     }
     Ok(1)
@@ -115,30 +112,30 @@ fn set_metatable(frame: &mut Frame<'_>) -> Returned {
     if frame.argument_count() < 2 || !matches!(frame.kind(2), Kind::Nil | Kind::Table) {
         return Err(Error::Argument(2, "nil or table expected".into()));
     }
-    if frame.get_metatable(1) {
-        frame.get_field(-1, "__metatable");
+    if frame.get_metatable(1)? {
+        frame.get_field(-1, "__metatable")?;
         if frame.kind(-1) != Kind::Nil {
             return Err("cannot change a protected metatable".into());
         }
     }
-    frame.push_copy(2);
-    frame.set_metatable(1);
-    frame.push_copy(1);
+    frame.push_copy(2)?;
+    frame.set_metatable(1)?;
+    frame.push_copy(1)?;
     Ok(1)
 }
 
 fn raw_equal(frame: &mut Frame<'_>) -> Returned {
     frame.any(1)?;
     frame.any(2)?;
-    frame.push_boolean(frame.is_same(1, 2));
+    frame.push_boolean(frame.is_same(1, 2))?;
     Ok(1)
 }
 
 fn raw_get(frame: &mut Frame<'_>) -> Returned {
     frame.table(1)?;
     frame.any(2)?;
-    frame.push_copy(2);
-    frame.get(1);
+    frame.push_copy(2)?;
+    frame.get(1)?;
     Ok(1)
 }
 
@@ -146,23 +143,23 @@ fn raw_set(frame: &mut Frame<'_>) -> Returned {
     frame.table_to_change(1)?;
     frame.any(2)?;
     frame.any(3)?;
-    frame.push_copy(2);
-    frame.push_copy(3);
+    frame.push_copy(2)?;
+    frame.push_copy(3)?;
     frame.set(1)?;
-    frame.push_copy(1);
+    frame.push_copy(1)?;
     Ok(1)
 }
 
 fn type_of(frame: &mut Frame<'_>) -> Returned {
     frame.any(1)?;
-    frame.push_bytes(frame.type_name(1).as_bytes());
+    frame.push_bytes(frame.type_name(1).as_bytes())?;
     Ok(1)
 }
 
 fn select(frame: &mut Frame<'_>) -> Returned {
     let count = frame.argument_count();
-    if frame.kind(1) == Kind::String && frame.bytes(1)?.starts_with(b"#") {
-        frame.push_number((count - 1).into());
+    if frame.kind(1) == Kind::String && frame.text(1)?.byte(0, 1)? == Some(b'#') {
+        frame.push_number((count - 1).into())?;
         return Ok(1);
     }
     let first = match frame.int(1)? {
@@ -188,7 +185,7 @@ fn unpack(frame: &mut Frame<'_>) -> Returned {
         return Err("too many results to unpack".into());
     }
     frame.run.charge(count as usize)?;
-    (first..=last).for_each(|index| frame.get_index(1, index));
+    (first..=last).try_for_each(|index| frame.get_index(1, index))?;
     Ok(count as i32)
 }
 
@@ -196,18 +193,19 @@ fn to_number(frame: &mut Frame<'_>) -> Returned {
     let base = frame.int_or(2, 10)?;
     let number = if base == 10 {
         frame.any(1)?;
-        frame.is_number(1).then(|| frame.value_number(1))
+        frame.to_number(1)?
     } else {
         let text = frame.bytes(1)?;
         if !(2..=36).contains(&base) {
             return Err(Error::Argument(2, "base out of range".into()));
         }
         frame.run.charge_bytes(text.len())?;
+        frame.run.surcharge(text.len() / 8)?;
         parse_in_base(text, base as u32)
     };
     match number {
-        Some(number) => frame.push_number(number),
-        None => frame.push_nil(),
+        Some(number) => frame.push_number(number)?,
+        None => frame.push_nil()?,
     }
     Ok(1)
 }
@@ -215,7 +213,7 @@ fn to_number(frame: &mut Frame<'_>) -> Returned {
 /// Parses an integer as C's `strtoul` does. Spaces may follow the number, too.
 fn parse_in_base(text: &[u8], base: u32) -> Option<f64> {
     let is_space = |byte: &u8| matches!(byte, b' ' | b'\t'..=b'\r');
-    let mut rest = &text[text.iter().take_while(|byte| is_space(byte)).count()..];
+    let mut rest = text.get(text.iter().position(|byte| !is_space(byte))?..)?;
     let negative = rest.first() == Some(&b'-');
     if let [b'+' | b'-', after @ ..] = rest {
         rest = after;
@@ -231,7 +229,7 @@ fn parse_in_base(text: &[u8], base: u32) -> Option<f64> {
         let next = number.and_then(|number| number.checked_mul(base.into())?.checked_add(digit.into()));
         (next, count + 1)
     });
-    if count == 0 || !rest[count..].iter().all(is_space) {
+    if count == 0 || !rest.iter().skip(count).all(is_space) {
         return None;
     }
     let number = number.map_or(u64::MAX, |number| if negative { number.wrapping_neg() } else { number });
@@ -240,35 +238,35 @@ fn parse_in_base(text: &[u8], base: u32) -> Option<f64> {
 
 fn to_string(frame: &mut Frame<'_>) -> Returned {
     frame.any(1)?;
-    if frame.get_metatable(1) {
-        frame.get_field(-1, "__tostring");
+    if frame.get_metatable(1)? {
+        frame.get_field(-1, "__tostring")?;
         if frame.kind(-1) != Kind::Nil {
-            frame.push_copy(1);
+            frame.push_copy(1)?;
             frame.call(1, 1)?;
             return Ok(1);
         }
     }
     if frame.kind(1) == Kind::String {
-        frame.push_copy(1);
+        frame.push_copy(1)?;
     } else {
-        let text = describe(frame, 1);
-        frame.push_bytes(text.as_bytes());
+        let text = describe(frame, 1)?;
+        frame.push_bytes(text.as_bytes())?;
     }
     Ok(1)
 }
 
 /// Text of a value that isn't a string, without metamethods.
-pub(crate) fn describe(frame: &Frame<'_>, position: i32) -> String {
-    match frame.kind(position) {
+pub(crate) fn describe(frame: &Frame<'_>, position: i32) -> Result<String, Error> {
+    Ok(match frame.kind(position) {
         Kind::Missing | Kind::Nil => "nil".into(),
         Kind::Boolean => frame.is_true(position).to_string(),
-        Kind::Number => general(frame.value_number(position), 14),
+        Kind::Number => frame.run.format_general(frame.value_number(position), 14)?,
         _ => match frame.address(position) {
             0 => format!("{}: (nil)", frame.type_name(position)),
             // Only the low 32 bits of an address are the same on every server.
             address => format!("{}: 0x{:08x}", frame.type_name(position), address as u32),
         },
-    }
+    })
 }
 
 fn load_string(frame: &mut Frame<'_>) -> Returned {
@@ -285,7 +283,7 @@ fn load(frame: &mut Frame<'_>) -> Returned {
     frame.function(1)?;
     let mut text = Output::new(frame.run);
     loop {
-        frame.push_copy(1);
+        frame.push_copy(1)?;
         match frame.call(0, 1) {
             Ok(()) => {}
             Err(Error::PassedOn) => return nil_and_message(frame),
@@ -294,9 +292,9 @@ fn load(frame: &mut Frame<'_>) -> Returned {
         if frame.kind(-1) == Kind::Nil {
             break;
         }
-        let Some(piece) = frame.value_bytes(-1) else {
+        let Some(piece) = frame.value_bytes(-1)? else {
             let message = frame.place(1) + "reader function must return a string";
-            frame.push_bytes(message.as_bytes());
+            frame.push_bytes(message.as_bytes())?;
             return nil_and_message(frame);
         };
         if piece.is_empty() {
@@ -314,13 +312,13 @@ fn load_text(frame: &mut Frame<'_>, text: &[u8], name: &[u8]) -> Returned {
 
 /// Returns nil, and the message that is on top of the stack.
 fn nil_and_message(frame: &mut Frame<'_>) -> Returned {
-    frame.push_nil();
-    frame.move_top_to(frame.top() - 1);
+    frame.push_nil()?;
+    frame.move_top_to(frame.top() - 1)?;
     Ok(2)
 }
 
 fn gc_info(frame: &mut Frame<'_>) -> Returned {
-    frame.push_number((frame.run.held() / 1024) as f64);
+    frame.push_number((frame.run.held() / 1024) as f64)?;
     Ok(1)
 }
 
@@ -328,16 +326,16 @@ fn gc_info(frame: &mut Frame<'_>) -> Returned {
 /// step would take too long.
 fn collect_garbage(frame: &mut Frame<'_>) -> Returned {
     match frame.bytes_or(1, b"collect")? {
-        b"count" => frame.push_number(frame.run.held() as f64 / 1024.0),
+        b"count" => frame.push_number(frame.run.held() as f64 / 1024.0)?,
         option @ (b"collect" | b"step") => {
             frame.run.charge(frame.run.held() / 4)?;
             frame.collect_garbage();
-            if option == b"step" { frame.push_boolean(true) } else { frame.push_number(0.0) }
+            if option == b"step" { frame.push_boolean(true)? } else { frame.push_number(0.0)? }
         }
-        b"stop" | b"restart" => frame.push_number(0.0),
-        b"setpause" | b"setstepmul" => frame.push_number(200.0),
+        b"stop" | b"restart" => frame.push_number(0.0)?,
+        b"setpause" | b"setstepmul" => frame.push_number(200.0)?,
         other => {
-            let other = String::from_utf8_lossy(other);
+            let other = frame.run.quote(other);
             return Err(Error::Argument(1, format!("invalid option '{other}'")));
         }
     }
@@ -348,7 +346,7 @@ fn collect_garbage(frame: &mut Frame<'_>) -> Returned {
 pub(super) fn missing_global(frame: &mut Frame<'_>) -> Returned {
     let name = frame
         .bytes(2)
-        .map(String::from_utf8_lossy)
+        .map(|name| frame.run.quote(name))
         .map_err(|_| Error::from("Second argument to luaProtectedTableError must be a string or number"))?;
     Err(format!("Script attempted to access nonexistent global variable '{name}'").into())
 }

@@ -26,7 +26,7 @@ fn bits(frame: &Frame<'_>, position: i32) -> Result<u32, Error> {
 }
 
 fn push(frame: &mut Frame<'_>, bits: u32) -> Returned {
-    frame.push_number((bits as i32).into());
+    frame.push_number((bits as i32).into())?;
     Ok(1)
 }
 
@@ -54,8 +54,8 @@ fn to_hex(frame: &mut Frame<'_>) -> Returned {
     let number = bits(frame, 1)?;
     let count = if frame.argument_count() < 2 { 8 } else { bits(frame, 2)? as i32 };
     let digits = format!("{number:08x}");
-    let digits = &digits[8 - count.unsigned_abs().min(8) as usize..];
+    let digits = digits.get(8 - count.unsigned_abs().min(8) as usize..).unwrap_or_default();
     let digits = if count < 0 { digits.to_ascii_uppercase() } else { digits.to_owned() };
-    frame.push_bytes(digits.as_bytes());
+    frame.push_bytes(digits.as_bytes())?;
     Ok(1)
 }

@@ -7,6 +7,8 @@ use crate::{
 
 /// Cost of a digit of a floating-point number.
 const DIGIT_COST: usize = 5;
+/// Cost of a conversion, in addition to its digits.
+const CONVERSION_COST: usize = 10;
 
 /// Options of a conversion such as `%-5d`, between `%` and the letter.
 #[derive(Default)]
@@ -45,7 +47,7 @@ pub(super) fn format(frame: &mut Frame<'_>) -> Returned {
         rest = after;
         format_argument(frame, &mut result, argument, *letter, &options)?;
     }
-    frame.push_bytes(result.bytes());
+    frame.push_bytes(result.bytes())?;
     Ok(1)
 }
 
@@ -56,6 +58,7 @@ fn format_argument(
     letter: u8,
     options: &Options,
 ) -> Result<(), Error> {
+    frame.run.surcharge(CONVERSION_COST)?;
     let text = match letter {
         b'c' => {
             let byte = to_i32(frame.number(argument)?) as u8;
@@ -73,18 +76,20 @@ fn format_argument(
             in_case(letter, options.integer(prefix, format!("{number:x}")))
         }
         b'e' | b'E' | b'f' | b'g' | b'G' => {
+            // `%g` also computes the digits that it drops.
+            frame.run.surcharge(options.precision.unwrap_or(0))?;
             let text = options.float(letter, frame.number(argument)?);
             frame.run.charge(text.len() * DIGIT_COST)?;
             in_case(letter, text)
         }
         b'q' => return quote(result, frame.bytes(argument)?),
         b's' => {
-            let bytes = frame.bytes(argument)?;
-            if options.precision.is_none() && bytes.len() >= 100 {
-                return Ok(result.extend(bytes)?);
+            let text = frame.text(argument)?;
+            if options.precision.is_none() && text.len() >= 100 {
+                return Ok(result.extend(text.read()?)?);
             }
-            let text = bytes.split(|byte| *byte == 0).next().unwrap_or_default();
-            options.pad(&text[..text.len().min(options.precision.unwrap_or(text.len()))])
+            let shown = options.precision.and_then(|length| text.get(..length)).unwrap_or(text);
+            options.pad(shown.read()?.split(|byte| *byte == 0).next().unwrap_or_default())
         }
         other => {
             let other = if other == 0 { String::new() } else { char::from(other).to_string() };
@@ -124,7 +129,7 @@ impl Options {
         if flags > 5 {
             return Err("invalid format (repeated flags)".into());
         }
-        for flag in &text[..flags] {
+        for flag in text.iter().take(flags) {
             match flag {
                 b'-' => options.left = true,
                 b'+' => options.plus = true,
@@ -133,7 +138,7 @@ impl Options {
                 _ => options.zeros = true,
             }
         }
-        let (width, mut rest) = two_digits(&text[flags..]);
+        let (width, mut rest) = two_digits(text.get(flags..).unwrap_or_default());
         options.width = width;
         if let Some((b'.', after)) = rest.split_first() {
             let (precision, after) = two_digits(after);
@@ -198,6 +203,7 @@ impl Options {
         self.pad(format!("{prefix}{}{digits}", "0".repeat(zeros)).as_bytes())
     }
 
+    #[expect(clippy::disallowed_methods, reason = "a width or precision has only two digits")]
     fn pad(&self, text: &[u8]) -> Vec<u8> {
         let spaces = vec![b' '; self.width.saturating_sub(text.len())];
         if self.left { [text, &spaces].concat() } else { [&spaces, text].concat() }
@@ -206,6 +212,6 @@ impl Options {
 
 fn two_digits(text: &[u8]) -> (usize, &[u8]) {
     let count = text.iter().take(2).take_while(|byte| byte.is_ascii_digit()).count();
-    let number = text[..count].iter().fold(0, |number, byte| number * 10 + usize::from(byte - b'0'));
-    (number, &text[count..])
+    let number = text.iter().take(count).fold(0, |number, byte| number * 10 + usize::from(byte - b'0'));
+    (number, text.get(count..).unwrap_or_default())
 }

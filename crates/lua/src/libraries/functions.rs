@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     Flags,
-    engine::{Frame, Kind, Returned},
+    engine::{Error, Frame, Kind, Returned, Stopping},
     flags::parse_name,
 };
 
@@ -30,18 +30,43 @@ pub struct Function {
     pub flags: Flags,
 }
 
+/// The reason why a function can't be registered.
+enum Problem {
+    /// An argument is invalid. The message is raised as a table, like an error of `redis.call`.
+    Invalid(&'static str),
+    Failed(Error),
+}
+
+impl From<&'static str> for Problem {
+    fn from(text: &'static str) -> Problem {
+        Problem::Invalid(text)
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Problem {
+        Problem::Failed(error)
+    }
+}
+
+impl From<Stopping> for Problem {
+    fn from(Stopping: Stopping) -> Problem {
+        Problem::Failed(Error::Stopping)
+    }
+}
+
 /// Pushes the global variables that a library sees while it's being loaded. When its functions run
 /// later, they can also use Lua's libraries, such as `string`.
-pub(crate) fn push_globals(frame: &mut Frame<'_>) {
-    frame.push_table(0, 1);
-    frame.push_table(0, 16);
-    set_functions(frame, ON_LOAD);
-    set_constants(frame);
-    report_missing(frame, frame.top());
-    read_only::protect(frame);
-    frame.set_field(-2, "redis");
-    add_server_alias(frame, frame.top());
-    report_missing(frame, frame.top());
+pub(crate) fn push_globals(frame: &mut Frame<'_>) -> Result<(), Error> {
+    frame.push_table(0, 1)?;
+    frame.push_table(0, 16)?;
+    set_functions(frame, ON_LOAD)?;
+    set_constants(frame)?;
+    report_missing(frame, frame.top())?;
+    read_only::protect(frame)?;
+    frame.set_field(-2, "redis")?;
+    add_server_alias(frame, frame.top())?;
+    report_missing(frame, frame.top())
 }
 
 fn register_function(frame: &mut Frame<'_>) -> Returned {
@@ -51,7 +76,8 @@ fn register_function(frame: &mut Frame<'_>) -> Returned {
     // An error ends the load, so the functions that were taken out of `run` are no longer needed.
     let function = match read_arguments(frame) {
         Ok(function) => function,
-        Err(text) => return raise(frame, text),
+        Err(Problem::Invalid(text)) => return raise(frame, text),
+        Err(Problem::Failed(error)) => return Err(error),
     };
     frame.run.charge(functions.len())?;
     if functions.iter().any(|other| other.name.eq_ignore_ascii_case(&function.name)) {
@@ -61,90 +87,100 @@ fn register_function(frame: &mut Frame<'_>) -> Returned {
         return raise(frame, "not executed: a library is limited to 1,000 functions");
     }
     // The callback is on top of the stack.
-    frame.set_callback(functions.len());
+    frame.set_callback(functions.len())?;
     functions.push(function);
     frame.run.functions.set(Some(functions));
     Ok(0)
 }
 
 /// Reads `name, callback` or a table with named arguments, and pushes the callback.
-fn read_arguments(frame: &mut Frame<'_>) -> Result<Function, &'static str> {
+fn read_arguments(frame: &mut Frame<'_>) -> Result<Function, Problem> {
     match (frame.argument_count(), frame.kind(1)) {
         (1, Kind::Table) => read_named_arguments(frame),
         (1, _) => {
             Err("calling redis.register_function with a single argument is only applicable to Lua table \
-                       (representing named arguments).")
+                       (representing named arguments)."
+                .into())
         }
         (2, _) => {
-            let name = frame.value_bytes(1);
+            let name = frame.value_bytes(1)?;
             let name = parse_name(name.ok_or("first argument to redis.register_function must be a string")?)?;
             if frame.kind(2) != Kind::Function {
-                return Err("second argument to redis.register_function must be a function");
+                return Err("second argument to redis.register_function must be a function".into());
             }
-            frame.push_copy(2);
+            frame.push_copy(2)?;
             Ok(Function { name, description: Bytes::new(), flags: Flags::default() })
         }
-        _ => Err("wrong number of arguments to redis.register_function"),
+        _ => Err("wrong number of arguments to redis.register_function".into()),
     }
 }
 
-fn read_named_arguments(frame: &mut Frame<'_>) -> Result<Function, &'static str> {
-    frame.push_nil();
-    while frame.next(1) {
+fn read_named_arguments(frame: &mut Frame<'_>) -> Result<Function, Problem> {
+    frame.push_nil()?;
+    while frame.next(1)? {
         frame.pop(1);
         let names: [&[u8]; 4] = [b"function_name", b"description", b"callback", b"flags"];
         // The key must be a string. `value_bytes` would convert a number in place, and so change
         // the key.
-        let is_known =
-            frame.kind(-1) == Kind::String && frame.value_bytes(-1).is_some_and(|name| names.contains(&name));
+        let is_known = frame.kind(-1) == Kind::String
+            && frame.value_bytes(-1)?.is_some_and(|name| names.contains(&name));
         if !is_known {
-            return Err("unknown argument given to redis.register_function");
+            return Err("unknown argument given to redis.register_function".into());
         }
     }
-    let name = read_text(frame, "function_name")
-        .ok_or("function_name argument given to redis.register_function must be a string")?
+    let not_text = "function_name argument given to redis.register_function must be a string";
+    let name = read_text(frame, "function_name", not_text, parse_name)?
         .ok_or("redis.register_function must get a function name argument")?;
-    let name = parse_name(&name)?;
-    let description = read_text(frame, "description")
-        .ok_or("description argument given to redis.register_function must be a string")?
-        .unwrap_or_default();
-    if description.len() > DESCRIPTION_BYTES_MAX {
-        return Err("not executed: a function description is limited to 4 KiB");
-    }
+    let not_text = "description argument given to redis.register_function must be a string";
+    let description = read_text(frame, "description", not_text, parse_description)?.unwrap_or_default();
     let flags = read_flags(frame)?;
-    frame.get_field(1, "callback");
+    frame.get_field(1, "callback")?;
     match frame.kind(-1) {
         Kind::Function => Ok(Function { name, description, flags }),
-        Kind::Nil => Err("redis.register_function must get a callback argument"),
-        _ => Err("callback argument given to redis.register_function must be a function"),
+        Kind::Nil => Err("redis.register_function must get a callback argument".into()),
+        _ => Err("callback argument given to redis.register_function must be a function".into()),
     }
 }
 
-/// Reads a named argument. Returns `Some(None)` if it's missing, and `None` if it isn't a string.
-fn read_text(frame: &mut Frame<'_>, name: &str) -> Option<Option<Bytes>> {
-    frame.get_field(1, name);
-    let text = match frame.kind(-1) {
-        Kind::Nil => Some(None),
-        _ => frame.value_bytes(-1).map(|text| Some(Bytes::copy_from_slice(text))),
+/// Parses a named argument, or returns `None` if it's missing. `not_text` is the error for a value
+/// that isn't a string.
+fn read_text<T>(
+    frame: &mut Frame<'_>,
+    name: &str,
+    not_text: &'static str,
+    parse: fn(&[u8]) -> Result<T, &'static str>,
+) -> Result<Option<T>, Problem> {
+    frame.get_field(1, name)?;
+    let parsed = match frame.kind(-1) {
+        Kind::Nil => None,
+        _ => Some(frame.value_bytes(-1)?.ok_or(not_text).and_then(parse)),
     };
     frame.pop(1);
-    text
+    Ok(parsed.transpose()?)
 }
 
-fn read_flags(frame: &mut Frame<'_>) -> Result<Flags, &'static str> {
+#[expect(clippy::disallowed_methods, reason = "the length is limited")]
+fn parse_description(text: &[u8]) -> Result<Bytes, &'static str> {
+    if text.len() > DESCRIPTION_BYTES_MAX {
+        return Err("not executed: a function description is limited to 4 KiB");
+    }
+    Ok(Bytes::copy_from_slice(text))
+}
+
+fn read_flags(frame: &mut Frame<'_>) -> Result<Flags, Problem> {
     let mut flags = Flags::default();
-    frame.get_field(1, "flags");
+    frame.get_field(1, "flags")?;
     match frame.kind(-1) {
         Kind::Nil => {}
         Kind::Table => {
             for index in 1.. {
                 frame.run.charge(1).map_err(|_| "the load has to end")?;
-                frame.get_index(-1, index);
+                frame.get_index(-1, index)?;
                 let is_end = frame.kind(-1) == Kind::Nil;
-                let is_known = is_end || frame.value_bytes(-1).is_some_and(|name| flags.add(name));
+                let is_known = is_end || frame.value_bytes(-1)?.is_some_and(|name| flags.add(name));
                 frame.pop(1);
                 if !is_known {
-                    return Err("unknown flag given");
+                    return Err("unknown flag given".into());
                 }
                 if is_end {
                     break;
@@ -153,7 +189,8 @@ fn read_flags(frame: &mut Frame<'_>) -> Result<Flags, &'static str> {
         }
         _ => {
             return Err(
-                "flags argument to redis.register_function must be a table representing function flags",
+                "flags argument to redis.register_function must be a table representing function flags"
+                    .into(),
             );
         }
     }

@@ -63,13 +63,13 @@ impl Default for Settings {
     }
 }
 
-pub(super) fn set_constants(frame: &mut Frame<'_>) {
-    frame.push_null();
-    frame.set_field(-2, "null");
-    frame.push_bytes(b"cjson");
-    frame.set_field(-2, "_NAME");
-    frame.push_bytes(b"2.1.0");
-    frame.set_field(-2, "_VERSION");
+pub(super) fn set_constants(frame: &mut Frame<'_>) -> Result<(), Error> {
+    frame.push_null()?;
+    frame.set_field(-2, "null")?;
+    frame.push_bytes(b"cjson")?;
+    frame.set_field(-2, "_NAME")?;
+    frame.push_bytes(b"2.1.0")?;
+    frame.set_field(-2, "_VERSION")
 }
 
 /// Changes a setting if the script gave a value, and pushes the setting.
@@ -89,7 +89,7 @@ fn set_integer(
         *setting(&mut settings) = value;
         frame.run.json.set(settings);
     }
-    frame.push_number((*setting(&mut settings)).into());
+    frame.push_number((*setting(&mut settings)).into())?;
     Ok(())
 }
 
@@ -102,17 +102,17 @@ fn set_boolean(
     if !frame.is_absent(position) {
         *setting(&mut settings) = match frame.kind(position) {
             Kind::Boolean => frame.is_true(position),
-            _ => option(frame, position, &["off", "on"])? == 1,
+            _ => option(frame, position, &[("off", false), ("on", true)])?,
         };
         frame.run.json.set(settings);
     }
-    frame.push_boolean(*setting(&mut settings));
+    frame.push_boolean(*setting(&mut settings))?;
     Ok(())
 }
 
-fn option(frame: &mut Frame<'_>, position: i32, options: &[&str]) -> Result<usize, Error> {
-    let name = String::from_utf8_lossy(frame.bytes(position)?);
-    let found = options.iter().position(|option| *option == name);
+fn option<T: Copy>(frame: &mut Frame<'_>, position: i32, options: &[(&str, T)]) -> Result<T, Error> {
+    let name = frame.run.quote(frame.bytes(position)?);
+    let found = options.iter().find(|(option, _)| *option == name).map(|(_, value)| *value);
     found.ok_or_else(|| Error::Argument(position, format!("invalid option '{name}'")))
 }
 
@@ -166,18 +166,18 @@ fn encode_invalid_numbers(frame: &mut Frame<'_>) -> Returned {
     at_most(frame, 1)?;
     let mut settings = frame.run.json.get();
     if !frame.is_absent(1) {
-        let choice = match frame.kind(1) {
-            Kind::Boolean => frame.is_true(1).into(),
-            _ => option(frame, 1, &["off", "on", "null"])?,
+        use InvalidNumbers::{Null, Refused, Written};
+        settings.encode_invalid_numbers = match frame.kind(1) {
+            Kind::Boolean if frame.is_true(1) => Written,
+            Kind::Boolean => Refused,
+            _ => option(frame, 1, &[("off", Refused), ("on", Written), ("null", Null)])?,
         };
-        settings.encode_invalid_numbers =
-            [InvalidNumbers::Refused, InvalidNumbers::Written, InvalidNumbers::Null][choice];
         frame.run.json.set(settings);
     }
     match settings.encode_invalid_numbers {
-        InvalidNumbers::Refused => frame.push_boolean(false),
-        InvalidNumbers::Written => frame.push_boolean(true),
-        InvalidNumbers::Null => frame.push_bytes(b"null"),
+        InvalidNumbers::Refused => frame.push_boolean(false)?,
+        InvalidNumbers::Written => frame.push_boolean(true)?,
+        InvalidNumbers::Null => frame.push_bytes(b"null")?,
     }
     Ok(1)
 }

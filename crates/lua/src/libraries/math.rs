@@ -40,22 +40,22 @@ pub(super) const FUNCTIONS: &Functions = &[
 
 const RADIANS_PER_DEGREE: f64 = std::f64::consts::PI / 180.0;
 
-pub(super) fn set_constants(frame: &mut Frame<'_>) {
-    frame.push_number(std::f64::consts::PI);
-    frame.set_field(-2, "pi");
-    frame.push_number(f64::INFINITY);
-    frame.set_field(-2, "huge");
+pub(super) fn set_constants(frame: &mut Frame<'_>) -> Result<(), Error> {
+    frame.push_number(std::f64::consts::PI)?;
+    frame.set_field(-2, "pi")?;
+    frame.push_number(f64::INFINITY)?;
+    frame.set_field(-2, "huge")
 }
 
 fn map(frame: &mut Frame<'_>, function: fn(f64) -> f64) -> Returned {
     let number = frame.number(1)?;
-    frame.push_number(with_same_nan(function(number), &[number]));
+    frame.push_number(with_same_nan(function(number), &[number]))?;
     Ok(1)
 }
 
 fn map_two(frame: &mut Frame<'_>, function: fn(f64, f64) -> f64) -> Returned {
     let (first, second) = (frame.number(1)?, frame.number(2)?);
-    frame.push_number(with_same_nan(function(first, second), &[first, second]));
+    frame.push_number(with_same_nan(function(first, second), &[first, second]))?;
     Ok(1)
 }
 
@@ -64,26 +64,26 @@ fn fold(frame: &mut Frame<'_>, function: fn(f64, f64) -> f64) -> Returned {
     for position in 2..=frame.argument_count() {
         result = function(result, frame.number(position)?);
     }
-    frame.push_number(result);
+    frame.push_number(result)?;
     Ok(1)
 }
 
 /// Clears the sign bit and nothing else, even for NaN.
 fn abs(frame: &mut Frame<'_>) -> Returned {
-    frame.push_number(frame.number(1)?.abs());
+    frame.push_number(frame.number(1)?.abs())?;
     Ok(1)
 }
 
 fn frexp(frame: &mut Frame<'_>) -> Returned {
     let (fraction, exponent) = libm::frexp(frame.number(1)?);
-    frame.push_number(fraction);
-    frame.push_number(exponent.into());
+    frame.push_number(fraction)?;
+    frame.push_number(exponent.into())?;
     Ok(2)
 }
 
 fn ldexp(frame: &mut Frame<'_>) -> Returned {
     let number = frame.number(1)?;
-    frame.push_number(with_same_nan(libm::ldexp(number, frame.int(2)?), &[number]));
+    frame.push_number(with_same_nan(libm::ldexp(number, frame.int(2)?), &[number]))?;
     Ok(1)
 }
 
@@ -91,8 +91,8 @@ fn modf(frame: &mut Frame<'_>) -> Returned {
     let number = frame.number(1)?;
     let whole = number.trunc();
     let fraction = if number.is_infinite() { 0.0 } else { number - whole };
-    frame.push_number(with_same_nan(whole, &[number]));
-    frame.push_number(with_same_nan(fraction.copysign(number), &[number]));
+    frame.push_number(with_same_nan(whole, &[number]))?;
+    frame.push_number(with_same_nan(fraction.copysign(number), &[number]))?;
     Ok(2)
 }
 
@@ -117,7 +117,7 @@ fn random(frame: &mut Frame<'_>) -> Returned {
         }
         _ => return Err("wrong number of arguments".into()),
     };
-    frame.push_number(number);
+    frame.push_number(number)?;
     Ok(1)
 }
 

@@ -4,7 +4,7 @@ mod pack;
 mod unpack;
 
 use super::Functions;
-use crate::engine::Frame;
+use crate::engine::{Error, Frame};
 
 pub(super) const FUNCTIONS: &Functions = &[
     ("pack", pack::pack),
@@ -15,7 +15,7 @@ pub(super) const FUNCTIONS: &Functions = &[
 
 const VALUE_COST: usize = 15;
 
-pub(super) fn set_constants(frame: &mut Frame<'_>) {
+pub(super) fn set_constants(frame: &mut Frame<'_>) -> Result<(), Error> {
     let constants = [
         ("_NAME", "cmsgpack"),
         ("_VERSION", "lua-cmsgpack 0.4.0"),
@@ -23,7 +23,8 @@ pub(super) fn set_constants(frame: &mut Frame<'_>) {
         ("_DESCRIPTION", "MessagePack C implementation for Lua"),
     ];
     for (name, text) in constants {
-        frame.push_bytes(text.as_bytes());
-        frame.set_field(-2, name);
+        frame.push_bytes(text.as_bytes())?;
+        frame.set_field(-2, name)?;
     }
+    Ok(())
 }

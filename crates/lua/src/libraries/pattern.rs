@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use crate::engine::{Error, Frame, Run};
+use crate::engine::{Error, Frame, Run, Text};
 
 const CAPTURES_MAX: usize = 32;
 /// Maximum number of nested calls of [`Matcher::matches`]. Lua 5.2 introduced this bound and its
@@ -13,10 +13,12 @@ const DEPTH_MAX: u32 = 200;
 
 /// Cost of matching one item of the pattern.
 const STEP_COST: usize = 2;
+/// [Effort](Text) of testing a byte against a class such as `[aeiou]`, per byte of the class.
+const CLASS_EFFORT: usize = 2;
 
 pub(super) struct Matcher<'a> {
     run: &'a Run,
-    text: &'a [u8],
+    text: Text<'a>,
     pattern: &'a [u8],
     captures: [Capture; CAPTURES_MAX],
     capture_count: usize,
@@ -42,7 +44,7 @@ enum Length {
 type Match = Result<Option<usize>, Error>;
 
 impl<'a> Matcher<'a> {
-    pub(super) fn new(run: &'a Run, text: &'a [u8], pattern: &'a [u8]) -> Matcher<'a> {
+    pub(super) fn new(run: &'a Run, text: Text<'a>, pattern: &'a [u8]) -> Matcher<'a> {
         let captures = [Capture { start: 0, length: Length::Open }; CAPTURES_MAX];
         Matcher { run, text, pattern, captures, capture_count: 0, depth: 0 }
     }
@@ -53,8 +55,8 @@ impl<'a> Matcher<'a> {
         self.matches(start, 0)
     }
 
-    pub(super) fn text(&self, range: Range<usize>) -> &'a [u8] {
-        &self.text[range]
+    pub(super) fn text(&self, range: Range<usize>) -> Text<'a> {
+        self.text.part(range)
     }
 
     /// Pushes all captures. If the pattern has no captures, pushes the whole match instead, unless
@@ -81,20 +83,23 @@ impl<'a> Matcher<'a> {
         number: usize,
         whole: Range<usize>,
     ) -> Result<(), Error> {
-        if number >= self.capture_count {
+        let Some(&Capture { start, length }) = self.captures().get(number) else {
             if number > 0 {
                 return Err("invalid capture index".into());
             }
-            frame.push_bytes(&self.text[whole]);
+            frame.push_bytes(self.text.part(whole).read()?)?;
             return Ok(());
-        }
-        let Capture { start, length } = self.captures[number];
+        };
         match length {
             Length::Open => return Err("unfinished capture".into()),
-            Length::Position => frame.push_number((start + 1) as f64),
-            Length::Bytes(length) => frame.push_bytes(&self.text[start..start + length]),
+            Length::Position => frame.push_number((start + 1) as f64)?,
+            Length::Bytes(length) => frame.push_bytes(self.text.part(start..start + length).read()?)?,
         }
         Ok(())
+    }
+
+    fn captures(&self) -> &[Capture] {
+        self.captures.get(..self.capture_count).unwrap_or_default()
     }
 
     /// Returns a byte of the pattern, or 0 at its end, as in C.
@@ -133,8 +138,9 @@ impl<'a> Matcher<'a> {
                         return Err("missing '[' after '%f' in pattern".into());
                     }
                     let end = self.class_end(set)?;
-                    let previous = if text == 0 { 0 } else { self.text[text - 1] };
-                    let next = self.text.get(text).copied().unwrap_or(0);
+                    let effort = CLASS_EFFORT * (end - set);
+                    let previous = self.text.byte(text.wrapping_sub(1), effort)?.unwrap_or(0);
+                    let next = self.text.byte(text, effort)?.unwrap_or(0);
                     if self.is_in_set(previous, set, end - 1) || !self.is_in_set(next, set, end - 1) {
                         return Ok(None);
                     }
@@ -148,8 +154,10 @@ impl<'a> Matcher<'a> {
                     let end = self.class_end(pattern)?;
                     // A long set such as `[aeiou]` takes longer to parse and to search.
                     let cost = (end - pattern) / 4;
-                    self.run.charge(cost)?;
-                    let is_match = self.is_single_match(text, pattern, end);
+                    if cost > 0 {
+                        self.run.charge(cost)?;
+                    }
+                    let is_match = self.is_single_match(text, pattern, end)?;
                     match self.at(end) {
                         b'?' => {
                             if is_match && let Some(matched) = self.matches(text + 1, end + 1)? {
@@ -198,8 +206,15 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn is_single_match(&self, text: usize, pattern: usize, end: usize) -> bool {
-        let Some(byte) = self.text.get(text).copied() else { return false };
+    #[inline]
+    fn is_single_match(&self, text: usize, pattern: usize, end: usize) -> Result<bool, Error> {
+        let byte = self.text.byte(text, CLASS_EFFORT * (end - pattern))?;
+        Ok(byte.is_some_and(|byte| self.accepts(byte, pattern, end)))
+    }
+
+    /// Whether a byte is in the single-character class between `pattern` and `end`.
+    #[inline]
+    fn accepts(&self, byte: u8, pattern: usize, end: usize) -> bool {
         match self.at(pattern) {
             b'.' => true,
             b'%' => is_in_class(byte, self.at(pattern + 1)),
@@ -237,31 +252,28 @@ impl<'a> Matcher<'a> {
         if open == 0 || close == 0 {
             return Err("unbalanced pattern".into());
         }
-        if self.text.get(text) != Some(&open) {
+        if self.text.byte(text, 1)? != Some(open) {
             return Ok(None);
         }
         let mut depth = 1;
-        for (offset, byte) in self.text[text..].iter().enumerate().skip(1) {
-            if *byte == close {
+        let inner_bytes = self.text.part(text + 1..).position(1, |byte| {
+            if byte == close {
                 depth -= 1;
-                if depth == 0 {
-                    self.run.charge(offset)?;
-                    return Ok(Some(text + offset + 1));
-                }
-            } else if *byte == open {
+            } else if byte == open {
                 depth += 1;
             }
-        }
-        self.run.charge(self.text.len() - text)?;
-        Ok(None)
+            depth == 0
+        })?;
+        self.run.charge(inner_bytes.map_or(self.text.len() - text, |bytes| bytes + 1))?;
+        Ok(inner_bytes.map(|bytes| text + bytes + 2))
     }
 
     /// Matches a class greedily, backtracking until the rest of the pattern matches.
     fn expand_most(&mut self, text: usize, pattern: usize, end: usize) -> Match {
-        let mut count = 0;
-        while self.is_single_match(text + count, pattern, end) {
-            count += 1;
-        }
+        let rest = self.text.part(text..);
+        let other =
+            rest.position(CLASS_EFFORT * (end - pattern), |byte| !self.accepts(byte, pattern, end))?;
+        let mut count = other.unwrap_or(rest.len());
         self.run.charge(count * (1 + (end - pattern) / 8))?;
         loop {
             if let Some(matched) = self.matches(text + count, end + 1)? {
@@ -280,7 +292,7 @@ impl<'a> Matcher<'a> {
             if let Some(matched) = self.matches(text, end + 1)? {
                 return Ok(Some(matched));
             }
-            if !self.is_single_match(text, pattern, end) {
+            if !self.is_single_match(text, pattern, end)? {
                 return Ok(None);
             }
             text += 1;
@@ -288,10 +300,8 @@ impl<'a> Matcher<'a> {
     }
 
     fn start_capture(&mut self, text: usize, pattern: usize, length: Length) -> Match {
-        if self.capture_count == CAPTURES_MAX {
-            return Err("too many captures".into());
-        }
-        self.captures[self.capture_count] = Capture { start: text, length };
+        *self.captures.get_mut(self.capture_count).ok_or("too many captures")? =
+            Capture { start: text, length };
         self.capture_count += 1;
         let matched = self.matches(text, pattern)?;
         if matched.is_none() {
@@ -302,13 +312,17 @@ impl<'a> Matcher<'a> {
 
     fn end_capture(&mut self, text: usize, pattern: usize) -> Match {
         let is_open = |capture: &Capture| capture.length == Length::Open;
-        let Some(number) = self.captures[..self.capture_count].iter().rposition(is_open) else {
+        let Some(number) = self.captures().iter().rposition(is_open) else {
             return Err("invalid pattern capture".into());
         };
-        self.captures[number].length = Length::Bytes(text - self.captures[number].start);
+        if let Some(capture) = self.captures.get_mut(number) {
+            capture.length = Length::Bytes(text - capture.start);
+        }
         let matched = self.matches(text, pattern)?;
-        if matched.is_none() {
-            self.captures[number].length = Length::Open;
+        if matched.is_none()
+            && let Some(capture) = self.captures.get_mut(number)
+        {
+            capture.length = Length::Open;
         }
         Ok(matched)
     }
@@ -316,7 +330,7 @@ impl<'a> Matcher<'a> {
     /// Matches `%1`, which stands for the text of an earlier capture.
     fn match_capture(&self, text: usize, digit: u8) -> Match {
         let number = usize::from(digit).wrapping_sub(usize::from(b'1'));
-        let Some(Capture { start, length }) = self.captures[..self.capture_count].get(number).copied() else {
+        let Some(Capture { start, length }) = self.captures().get(number).copied() else {
             return Err("invalid capture index".into());
         };
         match length {
@@ -326,8 +340,8 @@ impl<'a> Matcher<'a> {
             Length::Position => Ok(None),
             Length::Bytes(length) => {
                 self.run.charge_bytes(length)?;
-                let captured = &self.text[start..start + length];
-                Ok(self.text[text..].starts_with(captured).then_some(text + length))
+                let captured = self.text.part(start..start + length);
+                Ok(self.text.part(text..).starts_with(captured)?.then_some(text + length))
             }
         }
     }

@@ -5,7 +5,10 @@ use sha1::{Digest, Sha1};
 use super::{Functions, reply::push_value};
 use crate::{
     LogLevel, Protocol, Value,
-    engine::{Error, Frame, Kind, Returned, output::Output},
+    engine::{
+        Error, Frame, Kind, Returned,
+        output::{Joined, Output},
+    },
     number::to_i32,
 };
 
@@ -31,8 +34,8 @@ const CALL_COST: usize = 20;
 /// commands to send.
 pub const REDIS_VERSION: &str = "8.8.0";
 
-pub(super) fn set_constants(frame: &mut Frame<'_>) {
-    let parts = REDIS_VERSION.split('.').map(|part| part.parse::<u32>().expect("a version has numbers"));
+pub(super) fn set_constants(frame: &mut Frame<'_>) -> Result<(), Error> {
+    let parts = REDIS_VERSION.split('.').flat_map(str::parse::<u32>);
     let constants = [
         ("LOG_DEBUG", 0),
         ("LOG_VERBOSE", 1),
@@ -46,11 +49,11 @@ pub(super) fn set_constants(frame: &mut Frame<'_>) {
         ("REDIS_VERSION_NUM", parts.fold(0, |number, part| number << 8 | part)),
     ];
     for (name, number) in constants {
-        frame.push_number(number.into());
-        frame.set_field(-2, name);
+        frame.push_number(number.into())?;
+        frame.set_field(-2, name)?;
     }
-    frame.push_bytes(REDIS_VERSION.as_bytes());
-    frame.set_field(-2, "REDIS_VERSION");
+    frame.push_bytes(REDIS_VERSION.as_bytes())?;
+    frame.set_field(-2, "REDIS_VERSION")
 }
 
 fn call(frame: &mut Frame<'_>) -> Returned {
@@ -68,7 +71,7 @@ fn execute(frame: &mut Frame<'_>) -> Result<bool, Error> {
     let command = match command(frame)? {
         Ok(command) => command,
         Err(text) => {
-            push_error(frame, text.as_bytes());
+            push_error(frame, text.as_bytes())?;
             return Ok(false);
         }
     };
@@ -77,7 +80,7 @@ fn execute(frame: &mut Frame<'_>) -> Result<bool, Error> {
     frame.run.report(command.iter().map(|word| word.len()).sum())?;
     let reply = frame.run.with_host(|host| host.call(&command, protocol))?;
     if let Value::Error(text) = &reply {
-        push_error(frame, &[b"-", &text[..]].concat());
+        push_coded_error(frame, text)?;
         return Ok(false);
     }
     push_value(frame, &reply, protocol)?;
@@ -97,7 +100,7 @@ fn command<'a>(frame: &mut Frame<'a>) -> Result<Result<Vec<&'a [u8]>, &'static s
             // Lua itself would print only 14 digits. Adding 0 turns -0 into 0, as in Redis.
             let number = frame.value_number(position) + 0.0;
             let text = frame.run.format_number(number)?;
-            frame.set_number_text(position, text.as_bytes());
+            frame.set_number_text(position, text.as_bytes())?;
         }
         match frame.bytes(position) {
             Ok(bytes) => {
@@ -111,32 +114,32 @@ fn command<'a>(frame: &mut Frame<'a>) -> Result<Result<Vec<&'a [u8]>, &'static s
     Ok(Ok(command))
 }
 
-/// Pushes a table with the field `err`. If the text starts with `-` and has several words, the
-/// first word is the error code. Otherwise, the code is `ERR`.
-fn push_error(frame: &mut Frame<'_>, text: &[u8]) {
-    let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
-    let (code, message) = match text.strip_prefix(b"-") {
-        None => (&b"ERR"[..], text),
-        Some(text) => match text.iter().position(|byte| *byte == b' ') {
-            Some(space) => (&text[..space], &text[space + 1..]),
-            None => (&b"ERR"[..], text),
-        },
-    };
-    let is_line_end = |byte: &u8| matches!(byte, b'\r' | b'\n');
-    let start = message.iter().take_while(|byte| is_line_end(byte)).count();
-    let end = message.iter().rposition(|byte| !is_line_end(byte)).map_or(start, |last| last + 1);
-    push_field(frame, "err", &[code, b" ", &message[start..end]].concat());
+/// Pushes a table with the field `err`, for one of this library's messages.
+fn push_error(frame: &mut Frame<'_>, message: &[u8]) -> Result<(), Error> {
+    push_field(frame, "err", Joined::new(frame.run, &[b"ERR ", message])?.bytes())
 }
 
-fn push_field(frame: &mut Frame<'_>, name: &str, text: &[u8]) {
-    frame.push_table(0, 1);
-    frame.push_bytes(text);
-    frame.set_field(-2, name);
+/// Pushes a table with the field `err`. If the text has several words, the first word is the error
+/// code. Otherwise, the code is `ERR`.
+fn push_coded_error(frame: &mut Frame<'_>, text: &[u8]) -> Result<(), Error> {
+    let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
+    let mut words = text.splitn(2, |byte| *byte == b' ');
+    let (code, mut message) = words.next().zip(words.next()).unwrap_or((b"ERR", text));
+    while let [b'\r' | b'\n', rest @ ..] | [rest @ .., b'\r' | b'\n'] = message {
+        message = rest;
+    }
+    push_field(frame, "err", Joined::new(frame.run, &[code, b" ", message])?.bytes())
+}
+
+fn push_field(frame: &mut Frame<'_>, name: &str, text: &[u8]) -> Result<(), Error> {
+    frame.push_table(0, 1)?;
+    frame.push_bytes(text)?;
+    frame.set_field(-2, name)
 }
 
 /// Raises an error as a table, as `redis.call` does.
 pub(super) fn raise(frame: &mut Frame<'_>, text: &str) -> Returned {
-    push_error(frame, text.as_bytes());
+    push_error(frame, text.as_bytes())?;
     Err(Error::Value)
 }
 
@@ -144,22 +147,22 @@ const WRONG_TYPE: &[u8] = b"wrong number or type of arguments";
 
 fn error_reply(frame: &mut Frame<'_>) -> Returned {
     if frame.argument_count() != 1 || frame.kind(1) != Kind::String {
-        push_error(frame, WRONG_TYPE);
+        push_error(frame, WRONG_TYPE)?;
         return Ok(1);
     }
     let text = frame.bytes(1)?;
     let text = text.strip_prefix(b"-").unwrap_or(text);
-    push_error(frame, &[b"-", text].concat());
+    push_coded_error(frame, text)?;
     Ok(1)
 }
 
 fn status_reply(frame: &mut Frame<'_>) -> Returned {
     if frame.argument_count() != 1 || frame.kind(1) != Kind::String {
-        push_error(frame, WRONG_TYPE);
+        push_error(frame, WRONG_TYPE)?;
         return Ok(1);
     }
     let text = frame.bytes(1)?;
-    push_field(frame, "ok", text);
+    push_field(frame, "ok", text)?;
     Ok(1)
 }
 
@@ -169,24 +172,25 @@ fn sha1hex(frame: &mut Frame<'_>) -> Returned {
     }
     let text = frame.bytes(1).unwrap_or_default();
     frame.run.charge(text.len() / 8)?;
-    frame.push_bytes(sha1_hex(text).as_bytes());
+    frame.push_bytes(sha1_hex(text).as_bytes())?;
     Ok(1)
 }
 
 /// Returns the SHA-1 digest of `text` in lowercase hexadecimal, which is how Redis identifies a
 /// script.
 pub fn sha1_hex(text: &[u8]) -> String {
-    Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+    let digits = Sha1::digest(text).into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
 pub(super) fn log(frame: &mut Frame<'_>) -> Returned {
     if frame.argument_count() < 2 {
         return raise(frame, "redis.log() requires two arguments or more.");
     }
-    if !frame.is_number(1) {
+    let Some(level) = frame.to_number(1)? else {
         return raise(frame, "First argument must be a number (log level).");
-    }
-    let level = match to_i32(frame.value_number(1)) {
+    };
+    let level = match to_i32(level) {
         0 => LogLevel::Debug,
         1 => LogLevel::Verbose,
         2 => LogLevel::Notice,
@@ -195,7 +199,7 @@ pub(super) fn log(frame: &mut Frame<'_>) -> Returned {
     };
     let mut message = Output::new(frame.run);
     for position in 2..=frame.argument_count() {
-        if let Ok(text) = frame.bytes(position) {
+        if let Some(text) = frame.value_bytes(position)? {
             if position > 2 {
                 message.push(b' ')?;
             }
@@ -235,13 +239,13 @@ fn set_repl(frame: &mut Frame<'_>) -> Returned {
 }
 
 fn replicate_commands(frame: &mut Frame<'_>) -> Returned {
-    frame.push_boolean(true);
+    frame.push_boolean(true)?;
     Ok(1)
 }
 
 /// Returns false, because there is no debugger.
 fn breakpoint(frame: &mut Frame<'_>) -> Returned {
-    frame.push_boolean(false);
+    frame.push_boolean(false)?;
     Ok(1)
 }
 
@@ -254,8 +258,13 @@ fn acl_check_cmd(frame: &mut Frame<'_>) -> Returned {
         Ok(command) => command,
         Err(text) => return raise(frame, text),
     };
-    match frame.run.with_host(|host| Ok(host.permits(&command)))? {
-        Some(is_permitted) => frame.push_boolean(is_permitted),
+    // The host copies the arguments, as it does to execute them.
+    let copied_bytes = command.iter().map(|word| word.len()).sum();
+    frame.run.hold(copied_bytes)?;
+    let is_permitted = frame.run.with_host(|host| Ok(host.permits(&command)))?;
+    frame.run.release(copied_bytes);
+    match is_permitted {
+        Some(is_permitted) => frame.push_boolean(is_permitted)?,
         None => return raise(frame, "Invalid command passed to redis.acl_check_cmd()"),
     }
     Ok(1)

@@ -35,10 +35,10 @@ fn sort_range(frame: &mut Frame<'_>, mut low: i32, mut high: i32) -> Result<(), 
         if high - low == 2 {
             break;
         }
-        frame.get_index(1, middle);
-        frame.push_copy(-1);
-        frame.get_index(1, high - 1);
-        set_two(frame, middle, high - 1);
+        frame.get_index(1, middle)?;
+        frame.push_copy(-1)?;
+        frame.get_index(1, high - 1)?;
+        set_two(frame, middle, high - 1)?;
         let middle = partition(frame, low, high)?;
         // The smaller part is sorted by recursion, so the stack stays small.
         if middle - low < high - middle {
@@ -54,11 +54,11 @@ fn sort_range(frame: &mut Frame<'_>, mut low: i32, mut high: i32) -> Result<(), 
 
 /// Swaps two elements if the second is less than the first. Returns whether they were swapped.
 fn order(frame: &mut Frame<'_>, first: i32, second: i32) -> Result<bool, Error> {
-    frame.get_index(1, first);
-    frame.get_index(1, second);
+    frame.get_index(1, first)?;
+    frame.get_index(1, second)?;
     let swap = is_less(frame, -1, -2)?;
     if swap {
-        set_two(frame, first, second);
+        set_two(frame, first, second)?;
     } else {
         frame.pop(2);
     }
@@ -66,9 +66,9 @@ fn order(frame: &mut Frame<'_>, first: i32, second: i32) -> Result<bool, Error> 
 }
 
 /// Pops two values. Stores the top value at the index `first`, and the other value at `second`.
-fn set_two(frame: &mut Frame<'_>, first: i32, second: i32) {
-    frame.set_index(1, first);
-    frame.set_index(1, second);
+fn set_two(frame: &mut Frame<'_>, first: i32, second: i32) -> Result<(), Error> {
+    frame.set_index(1, first)?;
+    frame.set_index(1, second)
 }
 
 /// Moves lower elements before the pivot, and higher elements behind it. The pivot is on top of the
@@ -78,7 +78,7 @@ fn partition(frame: &mut Frame<'_>, low: i32, high: i32) -> Result<i32, Error> {
     loop {
         loop {
             left += 1;
-            frame.get_index(1, left);
+            frame.get_index(1, left)?;
             if !is_less(frame, -1, -2)? {
                 break;
             }
@@ -89,7 +89,7 @@ fn partition(frame: &mut Frame<'_>, low: i32, high: i32) -> Result<i32, Error> {
         }
         loop {
             right -= 1;
-            frame.get_index(1, right);
+            frame.get_index(1, right)?;
             if !is_less(frame, -3, -1)? {
                 break;
             }
@@ -102,11 +102,11 @@ fn partition(frame: &mut Frame<'_>, low: i32, high: i32) -> Result<i32, Error> {
             frame.pop(3);
             break;
         }
-        set_two(frame, left, right);
+        set_two(frame, left, right)?;
     }
-    frame.get_index(1, high - 1);
-    frame.get_index(1, left);
-    set_two(frame, high - 1, left);
+    frame.get_index(1, high - 1)?;
+    frame.get_index(1, left)?;
+    set_two(frame, high - 1, left)?;
     Ok(left)
 }
 
@@ -115,9 +115,9 @@ fn is_less(frame: &mut Frame<'_>, a: i32, b: i32) -> Result<bool, Error> {
     if frame.is_absent(2) {
         return frame.is_less(a, b);
     }
-    frame.push_copy(2);
-    frame.push_copy(a - 1);
-    frame.push_copy(b - 2);
+    frame.push_copy(2)?;
+    frame.push_copy(a - 1)?;
+    frame.push_copy(b - 2)?;
     frame.call(2, 1)?;
     let less = frame.is_true(-1);
     frame.pop(1);

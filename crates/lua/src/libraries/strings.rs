@@ -1,7 +1,7 @@
 //! The `string` library, based on Lua 5.1's `lstrlib.c`.
 
 use super::{Functions, format::format, pattern::Matcher};
-use crate::engine::{Error, Frame, Kind, Returned, output::Output};
+use crate::engine::{Error, Frame, Kind, Returned, Text, output::Output};
 
 pub(super) const FUNCTIONS: &Functions = &[
     ("byte", byte),
@@ -29,33 +29,36 @@ fn from_start(position: i64, length: usize) -> i64 {
 }
 
 fn len(frame: &mut Frame<'_>) -> Returned {
-    let length = frame.bytes(1)?.len();
-    frame.push_number(length as f64);
+    let length = frame.text(1)?.len();
+    frame.push_number(length as f64)?;
     Ok(1)
 }
 
 fn sub(frame: &mut Frame<'_>) -> Returned {
-    let text = frame.bytes(1)?;
+    let text = frame.text(1)?;
     let start = from_start(frame.integer(2)?, text.len()).max(1);
     let end = from_start(frame.integer_or(3, -1)?, text.len()).min(text.len() as i64);
-    let part = if start <= end { &text[start as usize - 1..end as usize] } else { b"" };
-    frame.push_bytes(part);
+    let part = text.part(start as usize - 1..end as usize);
+    frame.push_bytes(part.read()?)?;
     Ok(1)
 }
 
 fn byte(frame: &mut Frame<'_>) -> Returned {
-    let text = frame.bytes(1)?;
+    let text = frame.text(1)?;
     let start = from_start(frame.integer_or(2, 1)?, text.len());
     let end = from_start(frame.integer_or(3, start)?, text.len()).min(text.len() as i64);
     let start = start.max(1);
     if start > end {
         return Ok(0);
     }
-    let part = &text[start as usize - 1..end as usize];
+    let part = text.part(start as usize - 1..end as usize);
     if !frame.reserve(part.len()) {
         return Err("stack overflow (string slice too long)".into());
     }
-    part.iter().for_each(|byte| frame.push_number((*byte).into()));
+    frame.run.surcharge(part.len() / 2)?;
+    for byte in part.read()? {
+        frame.push_number((*byte).into())?;
+    }
     Ok(part.len() as i32)
 }
 
@@ -74,7 +77,7 @@ fn char(frame: &mut Frame<'_>) -> Returned {
 /// rejects bytecode anyway.
 fn dump(frame: &mut Frame<'_>) -> Returned {
     frame.function(1)?;
-    frame.push_bytes(b"\x1bLua");
+    frame.push_bytes(b"\x1bLua")?;
     Ok(1)
 }
 
@@ -108,7 +111,7 @@ fn upper(frame: &mut Frame<'_>) -> Returned {
 }
 
 fn push(frame: &mut Frame<'_>, text: &Output<'_>) -> Returned {
-    frame.push_bytes(text.bytes());
+    frame.push_bytes(text.bytes())?;
     Ok(1)
 }
 
@@ -121,52 +124,55 @@ fn match_once(frame: &mut Frame<'_>) -> Returned {
 }
 
 fn search(frame: &mut Frame<'_>, find: bool) -> Returned {
-    let (text, pattern) = (frame.bytes(1)?, frame.bytes(2)?);
+    let (text, wanted) = (frame.text(1)?, frame.text(2)?);
+    let pattern = wanted.read()?;
     let start = from_start(frame.integer_or(3, 1)?, text.len()) - 1;
     let mut start = start.clamp(0, text.len() as i64) as usize;
     let wants_plain = frame.argument_count() >= 4 && frame.is_true(4);
-    let until_zero = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
-    if find && (wants_plain || !until_zero.iter().any(|byte| b"^$*+?.([%-".contains(byte))) {
-        match find_plain(frame, &text[start..], pattern)? {
-            Some(offset) => push_range(frame, start + offset, start + offset + pattern.len()),
-            None => frame.push_nil(),
+    let is_special =
+        |byte: &u8| matches!(byte, b'^' | b'$' | b'*' | b'+' | b'?' | b'.' | b'(' | b'[' | b'%' | b'-');
+    if find && (wants_plain || !pattern.iter().take_while(|byte| **byte != 0).any(is_special)) {
+        match find_plain(frame, text.part(start..), wanted)? {
+            Some(offset) => push_range(frame, start + offset, start + offset + pattern.len())?,
+            None => frame.push_nil()?,
         }
         return Ok(frame.top() - frame.argument_count());
     }
     let anchored = pattern.first() == Some(&b'^');
-    let mut matcher = Matcher::new(frame.run, text, &pattern[usize::from(anchored)..]);
+    let mut matcher = Matcher::new(frame.run, text, pattern.strip_prefix(b"^").unwrap_or(pattern));
     loop {
         if let Some(end) = matcher.match_at(start)? {
             if find {
-                push_range(frame, start, end);
+                push_range(frame, start, end)?;
                 return Ok(matcher.push_captures(frame, None)? + 2);
             }
             return matcher.push_captures(frame, Some(start..end));
         }
         start += 1;
         if anchored || start > text.len() {
-            frame.push_nil();
+            frame.push_nil()?;
             return Ok(1);
         }
     }
 }
 
 /// Pushes the first and last position of a part, counted from 1.
-fn push_range(frame: &mut Frame<'_>, start: usize, end: usize) {
-    frame.push_number((start + 1) as f64);
-    frame.push_number(end as f64);
+fn push_range(frame: &mut Frame<'_>, start: usize, end: usize) -> Result<(), Error> {
+    frame.push_number((start + 1) as f64)?;
+    frame.push_number(end as f64)
 }
 
-fn find_plain(frame: &Frame<'_>, text: &[u8], part: &[u8]) -> Result<Option<usize>, Error> {
-    let Some((first, rest)) = part.split_first() else { return Ok(Some(0)) };
+fn find_plain(frame: &Frame<'_>, text: Text<'_>, part: Text<'_>) -> Result<Option<usize>, Error> {
+    let Some(first) = part.byte(0, 1)? else { return Ok(Some(0)) };
+    let rest = part.part(1..);
     let mut from = 0;
     while from + part.len() <= text.len() {
-        let Some(offset) = text[from..=text.len() - part.len()].iter().position(|byte| byte == first) else {
+        let Some(offset) = text.part(from..text.len() - rest.len()).position(1, |byte| byte == first)? else {
             break;
         };
         from += offset + 1;
         frame.run.charge(1 + (offset + rest.len()) / 64)?;
-        if text[from..].starts_with(rest) {
+        if text.part(from..).starts_with(rest)? {
             return Ok(Some(from - 1));
         }
     }
@@ -175,23 +181,23 @@ fn find_plain(frame: &Frame<'_>, text: &[u8], part: &[u8]) -> Result<Option<usiz
 }
 
 fn gmatch(frame: &mut Frame<'_>) -> Returned {
-    frame.bytes(1)?;
-    frame.bytes(2)?;
-    frame.push_copy(1);
-    frame.push_copy(2);
-    frame.push_number(0.0);
-    frame.push_function(gmatch_next, 3);
+    frame.text(1)?;
+    frame.text(2)?;
+    frame.push_copy(1)?;
+    frame.push_copy(2)?;
+    frame.push_number(0.0)?;
+    frame.push_function(gmatch_next, 3)?;
     Ok(1)
 }
 
 /// Iterator with the text, the pattern and the next start as upvalues.
 fn gmatch_next(frame: &mut Frame<'_>) -> Returned {
-    let (text, pattern) = (frame.upvalue_bytes(1), frame.upvalue_bytes(2));
+    let (text, pattern) = (frame.upvalue_text(1)?, frame.upvalue_text(2)?.read()?);
     let mut matcher = Matcher::new(frame.run, text, pattern);
     for start in frame.upvalue_number(3) as usize..=text.len() {
         if let Some(end) = matcher.match_at(start)? {
             let next = if end == start { end + 1 } else { end };
-            frame.set_upvalue_number(3, next as f64);
+            frame.set_upvalue_number(3, next as f64)?;
             return matcher.push_captures(frame, Some(start..end));
         }
     }
@@ -199,64 +205,64 @@ fn gmatch_next(frame: &mut Frame<'_>) -> Returned {
 }
 
 fn gsub(frame: &mut Frame<'_>) -> Returned {
-    let (text, pattern) = (frame.bytes(1)?, frame.bytes(2)?);
+    let (text, pattern) = (frame.text(1)?, frame.bytes(2)?);
     let kind = if frame.argument_count() < 3 { Kind::Missing } else { frame.kind(3) };
     let count_max = frame.int_or(4, text.len() as i32 + 1)?;
-    let replacement: &[u8] = match kind {
-        Kind::Number | Kind::String => frame.bytes(3)?,
-        Kind::Function => b"",
+    let replacement = match kind {
+        Kind::Number | Kind::String => Some(frame.text(3)?),
+        Kind::Function => None,
         Kind::Table => {
             frame.table(3)?;
-            b""
+            None
         }
         _ => return Err(Error::Argument(3, "string/function/table expected".into())),
     };
     let anchored = pattern.first() == Some(&b'^');
-    let mut matcher = Matcher::new(frame.run, text, &pattern[usize::from(anchored)..]);
+    let mut matcher = Matcher::new(frame.run, text, pattern.strip_prefix(b"^").unwrap_or(pattern));
     let mut result = Output::new(frame.run);
     let (mut start, mut count) = (0, 0);
     while count < count_max {
         let end = matcher.match_at(start)?;
         if let Some(end) = end {
             count += 1;
-            match kind {
-                Kind::Function => {
-                    frame.push_copy(3);
+            match replacement {
+                None if kind == Kind::Function => {
+                    frame.push_copy(3)?;
                     let captures = matcher.push_captures(frame, Some(start..end))?;
                     frame.call(captures, 1)?;
-                    replace(frame, &mut result, &text[start..end])?;
+                    replace(frame, &mut result, text.part(start..end))?;
                 }
-                Kind::Table => {
+                None => {
                     matcher.push_capture(frame, 0, start..end)?;
                     frame.index(3)?;
-                    replace(frame, &mut result, &text[start..end])?;
+                    replace(frame, &mut result, text.part(start..end))?;
                 }
-                _ => expand(frame, &matcher, &mut result, replacement, start..end)?,
+                Some(replacement) => expand(frame, &matcher, &mut result, replacement.read()?, start..end)?,
             }
         }
         match end {
             Some(end) if end > start => start = end,
-            _ if start < text.len() => {
-                result.push(text[start])?;
+            _ => {
+                let Some(byte) = text.byte(start, 1)? else { break };
+                result.push(byte)?;
                 start += 1;
             }
-            _ => break,
         }
         if anchored {
             break;
         }
     }
-    result.extend(&text[start..])?;
-    frame.push_bytes(result.bytes());
-    frame.push_number(count.into());
+    result.extend(text.part(start..).read()?)?;
+    frame.push_bytes(result.bytes())?;
+    frame.push_number(count.into())?;
     Ok(2)
 }
 
 /// Pops the value that a function or table gave for a match, and appends it.
-fn replace(frame: &mut Frame<'_>, result: &mut Output<'_>, matched: &[u8]) -> Result<(), Error> {
+fn replace(frame: &mut Frame<'_>, result: &mut Output<'_>, matched: Text<'_>) -> Result<(), Error> {
     if !frame.is_true(-1) {
-        result.extend(matched)?;
-    } else if let Some(bytes) = frame.value_bytes(-1) {
+        result.extend(matched.read()?)?;
+    } else if let Some(bytes) = frame.value_bytes(-1)? {
         result.extend(bytes)?;
     } else {
         return Err(format!("invalid replacement value (a {})", frame.type_name(-1)).into());
@@ -279,12 +285,14 @@ fn expand(
             result.push(*byte)?;
             continue;
         }
+        // An empty capture adds no output that would pay for it.
+        frame.run.surcharge(2)?;
         // After a `%` at the end of the replacement, C reads the zero byte that ends a string.
         match bytes.next().unwrap_or(&0) {
-            b'0' => result.extend(matcher.text(matched.clone()))?,
+            b'0' => result.extend(matcher.text(matched.clone()).read()?)?,
             digit @ b'1'..=b'9' => {
                 matcher.push_capture(frame, usize::from(digit - b'1'), matched.clone())?;
-                result.extend(frame.value_bytes(-1).expect("a capture is a string or number"))?;
+                result.extend(frame.value_bytes(-1)?.unwrap_or_default())?;
                 frame.pop(1);
             }
             other => result.push(*other)?,

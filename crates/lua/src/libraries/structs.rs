@@ -114,13 +114,12 @@ fn pack(frame: &mut Frame<'_>) -> Returned {
         frame.run.charge(ITEM_COST)?;
         packed.repeat(&[0], format.padding(packed.bytes().len(), &item))?;
         let mut bytes = [0; INTEGER_BYTES_MAX];
-        let bytes = &mut bytes[..item.size.min(INTEGER_BYTES_MAX)];
+        let bytes = bytes.get_mut(..item.size).unwrap_or_default();
         match item.option {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
                 argument += 1;
                 let number = to_u64(frame.number(argument)?).to_le_bytes();
-                let length = bytes.len().min(8);
-                bytes[..length].copy_from_slice(&number[..length]);
+                copy_start(bytes, &number);
             }
             b'f' => {
                 argument += 1;
@@ -133,12 +132,12 @@ fn pack(frame: &mut Frame<'_>) -> Returned {
             b'x' => {}
             b'c' | b's' => {
                 argument += 1;
-                let text = frame.bytes(argument)?;
+                let text = frame.text(argument)?;
                 let size = if item.size == 0 { text.len() } else { item.size };
                 if text.len() < size {
                     return Err(Error::Argument(argument + 1, "string too short".into()));
                 }
-                packed.extend(&text[..size])?;
+                packed.extend(text.part(..size).read()?)?;
                 if item.option == b's' {
                     packed.push(0)?;
                 }
@@ -152,12 +151,12 @@ fn pack(frame: &mut Frame<'_>) -> Returned {
         format.ordered(bytes);
         packed.extend(bytes)?;
     }
-    frame.push_bytes(packed.bytes());
+    frame.push_bytes(packed.bytes())?;
     Ok(1)
 }
 
 fn unpack(frame: &mut Frame<'_>) -> Returned {
-    let (mut format, data) = (Format::new(frame.bytes(1)?), frame.bytes(2)?);
+    let (mut format, data) = (Format::new(frame.bytes(1)?), frame.text(2)?);
     let mut position = match frame.integer_or(3, 1)? {
         0 => return Err(Error::Argument(3, "offset must be 1 or greater".into())),
         position => (position as usize).wrapping_sub(1),
@@ -172,48 +171,52 @@ fn unpack(frame: &mut Frame<'_>) -> Returned {
             return Err("stack overflow (too many results)".into());
         }
         let mut bytes = [0; INTEGER_BYTES_MAX];
-        let bytes = &mut bytes[..item.size.min(INTEGER_BYTES_MAX)];
-        bytes.copy_from_slice(&rest[..bytes.len()]);
+        let bytes = bytes.get_mut(..item.size).unwrap_or_default();
+        let length = bytes.len();
+        copy_start(bytes, rest.part(..length).read()?);
         format.ordered(bytes);
         let mut size = item.size;
         match item.option {
             b'b' | b'B' | b'h' | b'H' | b'l' | b'L' | b'T' | b'i' | b'I' => {
-                frame.push_number(integer(bytes, item.option.is_ascii_lowercase()));
+                frame.push_number(integer(bytes, item.option.is_ascii_lowercase()))?;
             }
             b'f' => {
-                let bytes = bytes.first_chunk().expect("the size is 4");
-                frame.push_number(f32::from_le_bytes(*bytes).into());
+                let bytes = bytes.first_chunk().ok_or_else(too_short)?;
+                frame.push_number(f32::from_le_bytes(*bytes).into())?;
             }
-            b'd' => frame.push_number(f64::from_le_bytes(*bytes.first_chunk().expect("the size is 8"))),
+            b'd' => frame.push_number(f64::from_le_bytes(*bytes.first_chunk().ok_or_else(too_short)?))?,
             b'x' => {}
             b'c' => {
                 if size == 0 {
-                    if frame.top() == base || !frame.is_number(-1) {
-                        return Err("format 'c0' needs a previous size".into());
-                    }
-                    size = to_u64(frame.value_number(-1)) as usize;
+                    let previous = if frame.top() == base { None } else { frame.to_number(-1)? };
+                    size = to_u64(previous.ok_or("format 'c0' needs a previous size")?) as usize;
                     frame.pop(1);
                 }
-                frame.push_bytes(rest.get(..size).ok_or_else(too_short)?);
+                frame.push_bytes(rest.get(..size).ok_or_else(too_short)?.read()?)?;
             }
             b's' => {
-                let end = rest.iter().position(|byte| *byte == 0).ok_or("unfinished string in data")?;
-                frame.push_bytes(&rest[..end]);
+                let end = rest.position(1, |byte| byte == 0)?.ok_or("unfinished string in data")?;
+                frame.push_bytes(rest.part(..end).read()?)?;
                 size = end + 1;
             }
             other => format.control(other)?,
         }
         position += size;
     }
-    frame.push_number((position + 1) as f64);
+    frame.push_number((position + 1) as f64)?;
     Ok(frame.top() - base)
+}
+
+/// Copies as many bytes as both slices have.
+fn copy_start(to: &mut [u8], from: &[u8]) {
+    to.iter_mut().zip(from).for_each(|(to, from)| *to = *from);
 }
 
 /// The integer in little-endian bytes. Only the lowest 8 bytes count.
 fn integer(bytes: &[u8], is_signed: bool) -> f64 {
     let mut low = [0; 8];
     let length = bytes.len().min(8);
-    low[..length].copy_from_slice(&bytes[..length]);
+    copy_start(&mut low, bytes);
     let number = u64::from_le_bytes(low);
     if !is_signed {
         return number as f64;
@@ -238,6 +241,6 @@ fn size(frame: &mut Frame<'_>) -> Returned {
         }
         position += item.size;
     }
-    frame.push_number(position as f64);
+    frame.push_number(position as f64)?;
     Ok(1)
 }

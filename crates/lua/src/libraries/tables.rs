@@ -1,10 +1,7 @@
 //! The `table` library, based on Lua 5.1's `ltablib.c`.
 
 use super::{Functions, sort::sort};
-use crate::{
-    engine::{Error, Frame, Kind, Returned, output::Output},
-    number::general,
-};
+use crate::engine::{Error, Frame, Kind, Returned, output::Output};
 
 pub(super) const FUNCTIONS: &Functions = &[
     ("concat", concat),
@@ -24,7 +21,7 @@ const NUMBER_COST: usize = 10;
 
 fn getn(frame: &mut Frame<'_>) -> Returned {
     frame.table(1)?;
-    frame.push_number(frame.length(1) as f64);
+    frame.push_number(frame.length(1) as f64)?;
     Ok(1)
 }
 
@@ -36,15 +33,15 @@ fn setn(frame: &mut Frame<'_>) -> Returned {
 fn maxn(frame: &mut Frame<'_>) -> Returned {
     frame.table(1)?;
     let mut max = 0.0_f64;
-    frame.push_nil();
-    while frame.next(1) {
+    frame.push_nil()?;
+    while frame.next(1)? {
         frame.run.charge(1)?;
         frame.pop(1);
         if frame.kind(-1) == Kind::Number {
             max = max.max(frame.value_number(-1));
         }
     }
-    frame.push_number(max);
+    frame.push_number(max)?;
     Ok(1)
 }
 
@@ -58,15 +55,15 @@ fn insert(frame: &mut Frame<'_>) -> Returned {
             end = end.max(position);
             for index in (position.saturating_add(1)..=end).rev() {
                 frame.run.charge(MOVE_COST)?;
-                frame.get_index(1, index - 1);
-                frame.set_index(1, index);
+                frame.get_index(1, index - 1)?;
+                frame.set_index(1, index)?;
             }
             position
         }
         _ => return Err("wrong number of arguments to 'insert'".into()),
     };
-    frame.push_copy(frame.argument_count());
-    frame.set_index(1, position);
+    frame.push_copy(frame.argument_count())?;
+    frame.set_index(1, position)?;
     Ok(0)
 }
 
@@ -77,14 +74,14 @@ fn remove(frame: &mut Frame<'_>) -> Returned {
     if !(1..=end).contains(&position) {
         return Ok(0);
     }
-    frame.get_index(1, position);
+    frame.get_index(1, position)?;
     for index in position..end {
         frame.run.charge(MOVE_COST)?;
-        frame.get_index(1, index + 1);
-        frame.set_index(1, index);
+        frame.get_index(1, index + 1)?;
+        frame.set_index(1, index)?;
     }
-    frame.push_nil();
-    frame.set_index(1, end);
+    frame.push_nil()?;
+    frame.set_index(1, end)?;
     Ok(1)
 }
 
@@ -99,33 +96,33 @@ fn concat(frame: &mut Frame<'_>) -> Returned {
         if index > first {
             text.extend(separator)?;
         }
-        frame.get_index(1, index);
+        frame.get_index(1, index)?;
         if frame.kind(-1) == Kind::Number {
             // `value_bytes` would create a string in Lua, which takes longer.
             frame.run.charge(NUMBER_COST)?;
-            text.extend(general(frame.value_number(-1), 14).as_bytes())?;
+            text.extend(frame.run.format_general(frame.value_number(-1), 14)?.as_bytes())?;
             frame.pop(1);
             continue;
         }
-        let Some(bytes) = frame.value_bytes(-1) else {
+        let Some(bytes) = frame.value_bytes(-1)? else {
             let found = frame.type_name(-1);
             return Err(format!("invalid value ({found}) at index {index} in table for 'concat'").into());
         };
         text.extend(bytes)?;
         frame.pop(1);
     }
-    frame.push_bytes(text.bytes());
+    frame.push_bytes(text.bytes())?;
     Ok(1)
 }
 
 fn foreach(frame: &mut Frame<'_>) -> Returned {
     frame.table(1)?;
     frame.function(2)?;
-    frame.push_nil();
-    while frame.next(1) {
-        frame.push_copy(2);
-        frame.push_copy(-3);
-        frame.push_copy(-3);
+    frame.push_nil()?;
+    while frame.next(1)? {
+        frame.push_copy(2)?;
+        frame.push_copy(-3)?;
+        frame.push_copy(-3)?;
         if call_for_each(frame)? {
             return Ok(1);
         }
@@ -139,9 +136,9 @@ fn foreachi(frame: &mut Frame<'_>) -> Returned {
     let length = frame.length(1) as i32;
     frame.function(2)?;
     for index in 1..=length {
-        frame.push_copy(2);
-        frame.push_number(index.into());
-        frame.get_index(1, index);
+        frame.push_copy(2)?;
+        frame.push_number(index.into())?;
+        frame.get_index(1, index)?;
         if call_for_each(frame)? {
             return Ok(1);
         }

@@ -1,8 +1,8 @@
 //! Charges a script's CPU time and heap to the same budget as the commands it calls.
 
-use pontoon_lua::{Bound, Bounds, Usage};
+use pontoon_lua::{Bound, Bounds, Metering, Usage};
 
-use crate::{Call, CommandError, Failure};
+use crate::{Call, CommandError, Failure, FeatureLevel};
 
 /// Interpreter cost units per step.
 const COST_PER_STEP: u64 = 80;
@@ -11,8 +11,8 @@ const COST_PER_STEP: u64 = 80;
 const LUA_STEPS_DIVISOR: u64 = 6;
 /// Further steps in Lua that a script earns with each step of its commands.
 const LUA_STEPS_PER_COMMAND_STEP: u64 = 4;
-/// One string or table may take this fraction of `write-memory-max`, because library functions
-/// copy it before they check. The heap of a read gets the same share: reads run beside the writes.
+/// One string or table may take this fraction of `write-memory-max`, because one pass over it can't
+/// be interrupted. The heap of a read gets the same share: reads run beside the writes.
 const MEMORY_DIVISOR: usize = 8;
 
 /// The part of a script's cost that has been charged so far.
@@ -55,6 +55,7 @@ pub(super) fn bounds(call: &Call) -> Bounds {
         cost_max: (trial_steps.unwrap_or(steps_max).min(steps_max) + 2) * COST_PER_STEP,
         heap_bytes_max: if call.is_in_log() { call.memory_bytes_max() } else { share_bytes },
         block_bytes_max: share_bytes.max(call.value_bytes_max() + (64 << 10)),
+        metering: if call.level() == FeatureLevel::FIRST { Metering::Level1 } else { Metering::Level2 },
     }
 }
 

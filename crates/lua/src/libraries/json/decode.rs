@@ -6,6 +6,10 @@ use crate::{
     number::parse,
 };
 
+/// Rounding a number with this many characters can take arithmetic with hundreds of digits.
+const LONG_NUMBER_BYTES: usize = 24;
+const LONG_NUMBER_COST: usize = 500;
+
 enum Token {
     ObjectStart,
     ObjectEnd,
@@ -45,7 +49,7 @@ pub(super) fn decode(frame: &mut Frame<'_>) -> Returned {
         return Err(Error::Argument(1, "expected 1 argument".into()));
     }
     let text = frame.bytes(1)?;
-    if text.len() >= 2 && text[..2].contains(&0) {
+    if matches!(text, [0, _, ..] | [_, 0, ..]) {
         return Err("JSON parser does not support UTF-16 or UTF-32".into());
     }
     let string = Output::new(frame.run);
@@ -59,7 +63,7 @@ pub(super) fn decode(frame: &mut Frame<'_>) -> Returned {
             Token::ObjectStart | Token::ArrayStart => {
                 let is_object = matches!(token, Token::ObjectStart);
                 reader.descend(frame, levels.len() + 1)?;
-                frame.push_table(0, 0);
+                frame.push_table(0, 0)?;
                 token = reader.next()?;
                 match (is_object, &token) {
                     (true, Token::ObjectEnd) | (false, Token::ArrayEnd) => {}
@@ -74,10 +78,15 @@ pub(super) fn decode(frame: &mut Frame<'_>) -> Returned {
                     }
                 }
             }
-            Token::String => frame.push_bytes(reader.string.bytes()),
-            Token::Number(number) => frame.push_number(number),
-            Token::Boolean(value) => frame.push_boolean(value),
-            Token::Null => frame.push_null(),
+            Token::String => frame.push_bytes(reader.string.bytes())?,
+            Token::Number(number) => {
+                if reader.position - reader.token_position >= LONG_NUMBER_BYTES {
+                    frame.run.surcharge(LONG_NUMBER_COST)?;
+                }
+                frame.push_number(number)?;
+            }
+            Token::Boolean(value) => frame.push_boolean(value)?,
+            Token::Null => frame.push_null()?,
             _ => return Err(reader.unexpected("value", &token)),
         }
         // A complete value is on top of the stack.
@@ -88,7 +97,7 @@ pub(super) fn decode(frame: &mut Frame<'_>) -> Returned {
                 (None, next) => return Err(reader.unexpected("the end", &next)),
                 (Some(Level::Array { length }), next) => {
                     *length += 1;
-                    frame.set_index(-2, *length);
+                    frame.set_index(-2, *length)?;
                     match next {
                         Token::Comma => break reader.next()?,
                         Token::ArrayEnd => {}
@@ -112,7 +121,11 @@ pub(super) fn decode(frame: &mut Frame<'_>) -> Returned {
     }
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    fn rest(&self) -> &'a [u8] {
+        self.text.get(self.position..).unwrap_or_default()
+    }
+
     /// Returns a byte of the text, or 0 at its end, as in C.
     fn at(&self, offset: usize) -> u8 {
         self.text.get(self.position + offset).copied().unwrap_or(0)
@@ -132,7 +145,7 @@ impl Reader<'_> {
         if !matches!(token, Token::String) {
             return Err(self.unexpected("object key string", &token));
         }
-        frame.push_bytes(self.string.bytes());
+        frame.push_bytes(self.string.bytes())?;
         match self.next()? {
             Token::Colon => self.next(),
             other => Err(self.unexpected("colon", &other)),
@@ -159,7 +172,7 @@ impl Reader<'_> {
     }
 
     fn next(&mut self) -> Result<Token, Error> {
-        let spaces = self.text[self.position.min(self.text.len())..].iter();
+        let spaces = self.rest().iter();
         let spaces = spaces.take_while(|byte| matches!(byte, b' ' | b'\t' | b'\n' | b'\r')).count();
         self.position += spaces;
         self.token_position = self.position;
@@ -186,7 +199,7 @@ impl Reader<'_> {
     fn word(&mut self) -> Token {
         let words = [("true", Token::Boolean(true)), ("false", Token::Boolean(false)), ("null", Token::Null)];
         for (word, token) in words {
-            if self.text[self.position..].starts_with(word.as_bytes()) {
+            if self.rest().starts_with(word.as_bytes()) {
                 self.position += word.len();
                 return token;
             }
@@ -198,7 +211,7 @@ impl Reader<'_> {
     }
 
     fn number(&mut self) -> Token {
-        let Some((number, length)) = parse(&self.text[self.position..]) else {
+        let Some((number, length)) = parse(self.rest()) else {
             return Token::Wrong("invalid number");
         };
         self.position += length;
@@ -207,16 +220,16 @@ impl Reader<'_> {
 
     /// Whether the next number has a form that C accepts, but JSON doesn't.
     fn is_invalid_number(&self) -> bool {
-        let rest = &self.text[self.position..];
-        let rest = match rest.first() {
-            Some(b'+') => return true,
-            Some(b'-') => &rest[1..],
-            _ => rest,
+        let rest = match self.rest() {
+            [b'+', ..] => return true,
+            [b'-', rest @ ..] | rest => rest,
         };
         match rest {
             [b'0', b'x' | b'X' | b'0'..=b'9', ..] => true,
             [..=b'9', ..] | [] => false,
-            _ => rest.len() >= 3 && [b"inf", b"nan"].iter().any(|word| rest[..3].eq_ignore_ascii_case(*word)),
+            _ => rest.get(..3).is_some_and(|start| {
+                start.eq_ignore_ascii_case(b"inf") || start.eq_ignore_ascii_case(b"nan")
+            }),
         }
     }
 
@@ -224,9 +237,9 @@ impl Reader<'_> {
         self.string.clear();
         self.position += 1;
         loop {
-            let rest = &self.text[self.position.min(self.text.len())..];
+            let rest = self.rest();
             let plain = rest.iter().take_while(|byte| !matches!(byte, b'"' | b'\\' | 0)).count();
-            self.string.extend(&rest[..plain])?;
+            self.string.extend(rest.get(..plain).unwrap_or_default())?;
             self.position += plain;
             match self.at(0) {
                 b'"' => {

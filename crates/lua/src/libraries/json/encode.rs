@@ -21,7 +21,7 @@ pub(super) fn encode(frame: &mut Frame<'_>) -> Returned {
     let settings = frame.run.json.get();
     let mut json = Output::new(frame.run);
     let mut levels = Vec::new();
-    frame.push_copy(1);
+    frame.push_copy(1)?;
     loop {
         // A value is on top of the stack.
         frame.run.charge(VALUE_COST)?;
@@ -32,7 +32,7 @@ pub(super) fn encode(frame: &mut Frame<'_>) -> Returned {
             frame.pop(1);
         }
         if !push_next(frame, &settings, &mut json, &mut levels)? {
-            frame.push_bytes(json.bytes());
+            frame.push_bytes(json.bytes())?;
             return Ok(1);
         }
     }
@@ -54,7 +54,7 @@ fn open(
         levels.push(Level::Array { next: 1, last });
     } else {
         json.push(b'{')?;
-        frame.push_nil();
+        frame.push_nil()?;
         levels.push(Level::Object { is_first: true });
     }
     Ok(())
@@ -74,13 +74,13 @@ fn push_next(
                 if *next > 1 {
                     json.push(b',')?;
                 }
-                frame.get_index(-1, *next);
+                frame.get_index(-1, *next)?;
                 *next = next.saturating_add(1);
                 return Ok(true);
             }
             Level::Array { .. } => json.push(b']')?,
             Level::Object { is_first } => {
-                if frame.next(-2) {
+                if frame.next(-2)? {
                     if !std::mem::replace(is_first, false) {
                         json.push(b',')?;
                     }
@@ -105,7 +105,7 @@ fn write_key(frame: &mut Frame<'_>, settings: &Settings, json: &mut Output<'_>) 
             json.extend(b"\":")?;
         }
         Kind::String => {
-            write_string(frame.value_bytes(-2).unwrap_or_default(), json)?;
+            write_string(frame.value_bytes(-2)?.unwrap_or_default(), json)?;
             json.push(b':')?;
         }
         _ => return Err(refused(frame, -2, "table key must be a number or string")),
@@ -115,7 +115,7 @@ fn write_key(frame: &mut Frame<'_>, settings: &Settings, json: &mut Output<'_>) 
 
 fn write_scalar(frame: &mut Frame<'_>, settings: &Settings, json: &mut Output<'_>) -> Result<(), Error> {
     match frame.kind(-1) {
-        Kind::String => write_string(frame.value_bytes(-1).unwrap_or_default(), json)?,
+        Kind::String => write_string(frame.value_bytes(-1)?.unwrap_or_default(), json)?,
         Kind::Number => write_number(frame, -1, settings, json)?,
         Kind::Boolean if frame.is_true(-1) => json.extend(b"true")?,
         Kind::Boolean => json.extend(b"false")?,
@@ -138,7 +138,7 @@ fn write_number(
 ) -> Result<(), Error> {
     let number = frame.value_number(position);
     let text = match settings.encode_invalid_numbers {
-        _ if number.is_finite() => general(number, settings.encode_precision as usize),
+        _ if number.is_finite() => frame.run.format_general(number, settings.encode_precision as usize)?,
         InvalidNumbers::Refused => return Err(refused(frame, position, "must not be NaN or Inf")),
         InvalidNumbers::Written if number.is_nan() => "nan".into(),
         InvalidNumbers::Written => general(number, 14),
@@ -150,9 +150,10 @@ fn write_number(
 fn write_string(text: &[u8], json: &mut Output<'_>) -> Result<(), Error> {
     json.push(b'"')?;
     let mut rest = text;
-    while let Some(length) = rest.iter().position(|byte| needs_escape(*byte)) {
-        json.extend(&rest[..length])?;
-        let byte = rest[length];
+    while let Some(length) = rest.iter().position(|byte| needs_escape(*byte))
+        && let Some((plain, &[byte, ref after @ ..])) = rest.split_at_checked(length)
+    {
+        json.extend(plain)?;
         match byte {
             b'"' | b'\\' | b'/' => json.extend(&[b'\\', byte])?,
             8 => json.extend(b"\\b")?,
@@ -160,12 +161,16 @@ fn write_string(text: &[u8], json: &mut Output<'_>) -> Result<(), Error> {
             b'\n' => json.extend(b"\\n")?,
             12 => json.extend(b"\\f")?,
             b'\r' => json.extend(b"\\r")?,
-            _ => json.extend(format!("\\u{byte:04x}").as_bytes())?,
+            _ => json.extend(&[b'\\', b'u', b'0', b'0', hex_digit(byte >> 4), hex_digit(byte & 15)])?,
         }
-        rest = &rest[length + 1..];
+        rest = after;
     }
     json.extend(rest)?;
     Ok(json.push(b'"')?)
+}
+
+fn hex_digit(value: u8) -> u8 {
+    if value < 10 { b'0' + value } else { b'a' + value - 10 }
 }
 
 fn needs_escape(byte: u8) -> bool {
@@ -176,8 +181,8 @@ fn needs_escape(byte: u8) -> bool {
 /// Returns `None` if the table must be written as an object.
 fn array_length(frame: &mut Frame<'_>, settings: &Settings) -> Result<Option<i32>, Error> {
     let (mut max, mut count) = (0, 0_i32);
-    frame.push_nil();
-    while frame.next(-2) {
+    frame.push_nil()?;
+    while frame.next(-2)? {
         frame.run.charge(1)?;
         let key = if frame.kind(-2) == Kind::Number { frame.value_number(-2) } else { 0.0 };
         if key < 1.0 || key.fract() != 0.0 {

@@ -15,10 +15,10 @@ pub(super) fn pack(frame: &mut Frame<'_>) -> Returned {
     }
     let mut packed = Output::new(frame.run);
     for position in 1..=frame.argument_count() {
-        frame.push_copy(position);
+        frame.push_copy(position)?;
         write_value(frame, &mut packed, 0)?;
     }
-    frame.push_bytes(packed.bytes());
+    frame.push_bytes(packed.bytes())?;
     Ok(1)
 }
 
@@ -27,7 +27,7 @@ fn write_value(frame: &mut Frame<'_>, packed: &mut Output<'_>, depth: usize) -> 
     frame.run.charge(VALUE_COST)?;
     match frame.kind(-1) {
         Kind::String => {
-            let text = frame.value_bytes(-1).unwrap_or_default();
+            let text = frame.value_bytes(-1)?.unwrap_or_default();
             write_length(packed, text.len(), Some((0xa0, 32)), [Some(0xd9), Some(0xda), Some(0xdb)])?;
             packed.extend(text)?;
         }
@@ -63,7 +63,7 @@ fn write_number(packed: &mut Output<'_>, number: f64) -> Result<(), Error> {
         ..=-0x8000_0001 => (0xd3, 8),
     };
     packed.push(mark)?;
-    Ok(packed.extend(&integer.to_be_bytes()[8 - bytes..])?)
+    Ok(packed.extend(integer.to_be_bytes().get(8 - bytes..).unwrap_or_default())?)
 }
 
 /// Writes the type byte of a value, and then the value's length. `short` is a type byte that can
@@ -85,7 +85,7 @@ fn write_length(
             && (width == 4 || length < 1 << (8 * width))
         {
             packed.push(mark)?;
-            return Ok(packed.extend(&bytes[4 - width..])?);
+            return Ok(packed.extend(bytes.get(4 - width..).unwrap_or_default())?);
         }
     }
     Ok(())
@@ -100,15 +100,15 @@ fn write_table(frame: &mut Frame<'_>, packed: &mut Output<'_>, depth: usize) -> 
         let length = frame.length(-1);
         write_length(packed, length, Some((0x90, 16)), [None, Some(0xdc), Some(0xdd)])?;
         for index in 1..=length as i32 {
-            frame.get_index(-1, index);
+            frame.get_index(-1, index)?;
             write_value(frame, packed, depth + 1)?;
         }
         return Ok(());
     }
     write_length(packed, count, Some((0x80, 16)), [None, Some(0xde), Some(0xdf)])?;
-    frame.push_nil();
-    while frame.next(-2) {
-        frame.push_copy(-2);
+    frame.push_nil()?;
+    while frame.next(-2)? {
+        frame.push_copy(-2)?;
         write_value(frame, packed, depth + 1)?;
         write_value(frame, packed, depth + 1)?;
     }
@@ -119,8 +119,8 @@ fn write_table(frame: &mut Frame<'_>, packed: &mut Output<'_>, depth: usize) -> 
 /// of its pairs.
 fn count_pairs(frame: &mut Frame<'_>) -> Result<(bool, usize), Error> {
     let (mut count, mut max, mut is_array) = (0, 0.0, true);
-    frame.push_nil();
-    while frame.next(-2) {
+    frame.push_nil()?;
+    while frame.next(-2)? {
         frame.run.charge(1)?;
         frame.pop(1);
         let key = if frame.kind(-1) == Kind::Number { frame.value_number(-1) } else { 0.0 };

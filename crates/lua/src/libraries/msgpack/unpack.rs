@@ -1,7 +1,7 @@
 //! `cmsgpack.unpack` and its variants
 
 use super::VALUE_COST;
-use crate::engine::{Error, Frame, Returned};
+use crate::engine::{Error, Frame, Returned, Text};
 
 pub(super) fn unpack(frame: &mut Frame<'_>) -> Returned {
     unpack_from(frame, 0, 0)
@@ -20,7 +20,7 @@ pub(super) fn unpack_limit(frame: &mut Frame<'_>) -> Returned {
 /// Unpacks up to `limit` values. The first result is the offset of the next value, or -1 at the end
 /// of the data. If `limit` and `offset` are 0, returns all values without an offset.
 fn unpack_from(frame: &mut Frame<'_>, limit: i64, offset: i64) -> Returned {
-    let data = frame.bytes(1)?;
+    let data = frame.text(1)?;
     if offset < 0 || limit < 0 {
         let length = data.len();
         let text = format!("Invalid request to unpack with offset of {offset} and limit of {length}.");
@@ -37,8 +37,8 @@ fn unpack_from(frame: &mut Frame<'_>, limit: i64, offset: i64) -> Returned {
         count += 1;
     }
     if !returns_all {
-        frame.push_number(if rest.is_empty() { -1.0 } else { (data.len() - rest.len()) as f64 });
-        frame.move_top_to(before + 1);
+        frame.push_number(if rest.is_empty() { -1.0 } else { (data.len() - rest.len()) as f64 })?;
+        frame.move_top_to(before + 1)?;
     }
     Ok(frame.top() - before)
 }
@@ -56,7 +56,7 @@ enum Item {
 }
 
 /// Unpacks a value, including all elements of an array or map, and pushes it.
-fn read_value(frame: &mut Frame<'_>, data: &mut &[u8]) -> Result<(), Error> {
+fn read_value(frame: &mut Frame<'_>, data: &mut Text<'_>) -> Result<(), Error> {
     let mut levels = Vec::new();
     loop {
         frame.run.charge(VALUE_COST)?;
@@ -66,7 +66,7 @@ fn read_value(frame: &mut Frame<'_>, data: &mut &[u8]) -> Result<(), Error> {
             return Err(format!("stack overflow ({text})").into());
         }
         if let Item::Container(level) = read_item(frame, data)? {
-            frame.push_table(0, 0);
+            frame.push_table(0, 0)?;
             levels.push(level);
         } else if let Some(level) = levels.last_mut() {
             store(frame, level)?;
@@ -91,7 +91,7 @@ fn store(frame: &mut Frame<'_>, level: &mut Level) -> Result<(), Error> {
         Level::Array { index, left } => {
             *index += 1;
             *left -= 1;
-            frame.set_index(-2, *index);
+            frame.set_index(-2, *index)?;
         }
         Level::Map { has_key, left } => {
             *has_key = !*has_key;
@@ -104,7 +104,7 @@ fn store(frame: &mut Frame<'_>, level: &mut Level) -> Result<(), Error> {
     Ok(())
 }
 
-fn read_item(frame: &mut Frame<'_>, data: &mut &[u8]) -> Result<Item, Error> {
+fn read_item(frame: &mut Frame<'_>, data: &mut Text<'_>) -> Result<Item, Error> {
     let [mark] = take(data)?;
     let array = |left| Ok(Item::Container(Level::Array { index: 0, left }));
     let map = |left| Ok(Item::Container(Level::Map { has_key: false, left }));
@@ -141,30 +141,34 @@ fn read_item(frame: &mut Frame<'_>, data: &mut &[u8]) -> Result<Item, Error> {
             return push_text(frame, data, length as usize);
         }
         0xc0 => {
-            frame.push_nil();
+            frame.push_nil()?;
             return Ok(Item::Value);
         }
         0xc2 | 0xc3 => {
-            frame.push_boolean(mark == 0xc3);
+            frame.push_boolean(mark == 0xc3)?;
             return Ok(Item::Value);
         }
         0xc1 | 0xc4..=0xc9 | 0xd4..=0xd8 => return Err("Bad data format in input.".into()),
     };
-    frame.push_number(number);
+    frame.push_number(number)?;
     Ok(Item::Value)
 }
 
-fn push_text(frame: &mut Frame<'_>, data: &mut &[u8], length: usize) -> Result<Item, Error> {
-    let (text, rest) = data.split_at_checked(length).ok_or(MISSING)?;
-    *data = rest;
-    frame.push_bytes(text);
+fn push_text(frame: &mut Frame<'_>, data: &mut Text<'_>, length: usize) -> Result<Item, Error> {
+    frame.push_bytes(take_bytes(data, length)?)?;
     Ok(Item::Value)
 }
 
 const MISSING: &str = "Missing bytes in input.";
 
-fn take<const N: usize>(data: &mut &[u8]) -> Result<[u8; N], Error> {
-    let (bytes, rest) = data.split_first_chunk().ok_or(MISSING)?;
-    *data = rest;
-    Ok(*bytes)
+#[inline]
+fn take<const N: usize>(data: &mut Text<'_>) -> Result<[u8; N], Error> {
+    Ok(*take_bytes(data, N)?.first_chunk().ok_or(MISSING)?)
+}
+
+#[inline]
+fn take_bytes<'a>(data: &mut Text<'a>, length: usize) -> Result<&'a [u8], Error> {
+    let taken = data.get(..length).ok_or(MISSING)?;
+    *data = data.part(length..);
+    Ok(taken.read()?)
 }

@@ -3,7 +3,9 @@
 use std::{cell::RefCell, sync::LazyLock};
 
 use bytes::Bytes;
-use pontoon_lua::{Bounds, Failure, Host, Interpreter, LogLevel, Protocol, Script, Stopped, Usage, Value};
+use pontoon_lua::{
+    Bounds, Failure, Host, Interpreter, LogLevel, Metering, Protocol, Script, Stopped, Usage, Value,
+};
 use pontoon_random::setting;
 
 use super::{
@@ -27,7 +29,12 @@ thread_local! {
 }
 
 /// Limits at which each script should end within a few milliseconds.
-const BOUNDS: Bounds = Bounds { cost_max: 400_000, heap_bytes_max: 4 << 20, block_bytes_max: 1 << 20 };
+const BOUNDS: Bounds = Bounds {
+    cost_max: 400_000,
+    heap_bytes_max: 4 << 20,
+    block_bytes_max: 1 << 20,
+    metering: Metering::Level2,
+};
 const STATEMENTS_MAX: u64 = 32;
 
 /// Defines the variables that the grammar uses. `try` calls a function, and reports the outcome to
