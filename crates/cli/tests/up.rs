@@ -339,6 +339,11 @@ fn a_temporary_cluster_exits_when_its_stdin_closes() {
         assert_eq!(client.ask("INCR visits"), Reply::Integer(1));
         kill(pid(leader), Signal::SIGSTOP).unwrap();
         assert_eq!(client.ask("INCR visits"), Reply::Integer(2));
+        // The leader stays frozen to the end, so the states can't be compared.
+        let logs = files(Path::new(cluster["dir"].as_str().unwrap()), ".log");
+        assert_eq!(logs.len(), servers.len());
+        logs.iter().for_each(|log| assert_no_panic(&fs::read_to_string(log).unwrap()));
+        assert!(servers.iter().all(|server| kill(pid(server), None).is_ok()), "a server has died");
 
         up.signal(Signal::SIGHUP);
         assert!(up.wait().success());

@@ -67,8 +67,9 @@ impl Drop for SetOnDrop<'_> {
 /// real disk would only make the tests wait. Their long forms use one anyway.
 pub fn data_directory() -> TempDir {
     const MEMORY: &str = "/dev/shm";
-    let has_room =
-        statvfs(MEMORY).is_ok_and(|memory| memory.blocks_available() * memory.fragment_size() > 6 << 30);
+    let has_room = statvfs(MEMORY).is_ok_and(|memory| {
+        u128::from(memory.blocks_available()) * u128::from(memory.fragment_size()) > 6 << 30
+    });
     let is_in_memory = short_or_long(has_room, false) && env::var_os("TMPDIR").is_none();
     if is_in_memory { tempfile::tempdir_in(MEMORY) } else { tempfile::tempdir() }.unwrap()
 }
