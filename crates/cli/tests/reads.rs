@@ -6,12 +6,12 @@ use std::{
 };
 
 use pontoon_resp::Reply;
+use pontoon_swarm::short_or_long;
 
 use crate::support::{Cluster, Connection, proxy::Proxy, text};
 
 /// More keys than a short read may look at.
 const KEYS: usize = 3_000;
-const ROUNDS: u64 = 60;
 
 /// Each write sets all keys to its round number. Every fourth write flushes the database first.
 #[test]
@@ -37,7 +37,7 @@ fn a_read_never_sees_a_partial_write() {
                 }
             });
         }
-        let replies = (1..=ROUNDS).map(write).collect();
+        let replies = (1..=short_or_long(24, 60)).map(write).collect();
         has_ended.store(true, Ordering::Relaxed);
         replies
     });

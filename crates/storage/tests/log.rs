@@ -8,7 +8,7 @@ use std::{
 };
 
 use pontoon_kv::{Entry, Index, Term};
-use pontoon_random::{Rng, for_seeds};
+use pontoon_random::{Rng, for_seeds, short_or_long};
 use pontoon_replica::Persist;
 use pontoon_storage::log::{Log, LogOptions};
 
@@ -173,11 +173,9 @@ fn a_gap_is_refused() {
 }
 
 /// With seed 4, a replaced tail comes back after a restart if the log's end isn't stored.
-const SEEDS: u64 = 12;
-
 #[test]
 fn a_long_log_survives_trims_purges_resets_and_restarts() {
-    for_seeds(1..SEEDS + 1, run_random_steps);
+    for_seeds(1..short_or_long(5, 13), run_random_steps);
 }
 
 fn run_random_steps(seed: u64) {

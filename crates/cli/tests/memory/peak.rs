@@ -4,6 +4,7 @@ use std::thread;
 
 use pontoon_kv::Limits;
 use pontoon_resp::Reply;
+use pontoon_swarm::short_or_long;
 
 use super::{MIB, call, check_peak, memory_mib, peak_mib, pipeline, replay, start, take_turn, words};
 use crate::support::{Cluster, FULL_SIZE_LOG, wait_until};
@@ -93,7 +94,7 @@ fn a_server_never_holds_two_large_writes() {
     assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Reply::Integer(3 * 27 + 70_000));
 }
 
-/// The replies total four times the server's memory bound.
+/// The replies total several times the server's memory bound.
 #[test]
 fn large_replies_wait_for_clients_that_read() {
     let _turn = take_turn();
@@ -107,7 +108,11 @@ fn large_replies_wait_for_clients_that_read() {
         for request in ["GET k", "GETEX k PERSIST"].repeat(24) {
             let (mut client, value) = (cluster.connect(1), &value);
             scope.spawn(move || {
-                assert!(pipeline(&mut client, &vec![words(request); 3]).iter().all(|reply| reply == value))
+                assert!(
+                    pipeline(&mut client, &vec![words(request); short_or_long(2, 3)])
+                        .iter()
+                        .all(|reply| reply == value)
+                )
             });
         }
     });
