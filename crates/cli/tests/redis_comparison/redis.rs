@@ -1,7 +1,7 @@
 //! A `redis-server` process, and sessions with it and with Pontoon.
 
 use std::{
-    io::{Read, Write},
+    io::Write,
     net::TcpStream,
     process::{Command, Stdio},
     time::Duration,
@@ -13,7 +13,7 @@ use pontoon_swarm::Words;
 use pontoon_watchdog::tools;
 use tempfile::TempDir;
 
-use crate::support::{Process, eventually, free_port};
+use crate::support::{Process, eventually, free_port, read_socket};
 
 /// A `redis-server` with an empty directory. Dropping it kills the process.
 pub(crate) struct RedisServer {
@@ -93,7 +93,7 @@ impl Session {
                 return self.input.split_to(self.input.len() - rest.len()).to_vec();
             }
             let mut chunk = [0; 64 << 10];
-            let bytes = self.socket.read(&mut chunk).expect("a reply within 30 s");
+            let bytes = read_socket(&self.socket, &mut chunk).expect("a reply within 30 s");
             assert!(bytes > 0, "the server closed the connection");
             self.input.extend_from_slice(&chunk[..bytes]);
         }

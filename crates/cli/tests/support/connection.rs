@@ -74,7 +74,7 @@ impl Connection {
 
     /// Waits for the server's next step, and returns whether it closes the connection.
     pub fn is_closed(&mut self) -> bool {
-        let read = self.socket.read(&mut [0]);
+        let read = read_socket(&self.socket, &mut [0]);
         matches!(read.map_err(|error| error.kind()), Ok(0) | Err(std::io::ErrorKind::ConnectionReset))
     }
 
@@ -85,10 +85,22 @@ impl Connection {
                 return Some(value);
             }
             let mut chunk = [0; 64 << 10];
-            match self.socket.read(&mut chunk) {
+            match read_socket(&self.socket, &mut chunk) {
                 Ok(0) | Err(_) => return None,
                 Ok(n) => self.buffer.extend_from_slice(&chunk[..n]),
             }
+        }
+    }
+}
+
+/// Reads from a socket, and resumes after a signal. If the socket has a timeout, even the SIGCHLD
+/// of another test's child can interrupt a read.
+#[expect(clippy::print_stdout, reason = "explains a failed test")]
+pub fn read_socket(mut socket: &TcpStream, buffer: &mut [u8]) -> std::io::Result<usize> {
+    loop {
+        match socket.read(buffer) {
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+            read => return read.inspect_err(|error| println!("cannot read from {socket:?}: {error}")),
         }
     }
 }

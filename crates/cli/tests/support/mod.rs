@@ -30,7 +30,7 @@ use tempfile::TempDir;
 
 pub use self::{
     cluster::{Cluster, FULL_SIZE_LOG, SingleServer},
-    connection::{Connection, array, bulk, http_get, text},
+    connection::{Connection, array, bulk, http_get, read_socket, text},
     process::{Ended, Process, assert_no_panic, binary_with_changed_error, pontoon, run},
 };
 
