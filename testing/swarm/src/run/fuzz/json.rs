@@ -7,7 +7,7 @@ use pontoon_kv::{Command, CommandError, Database, Reply};
 use super::{Tally, check, finish, language::Language, parse, start_with_low_budget};
 use crate::{Rng, Run};
 
-static LANGUAGE: LazyLock<Language> = LazyLock::new(|| Language::parse(&[include_str!("json.txt")]));
+static LANGUAGE: LazyLock<Language> = LazyLock::new(|| Language::parse(include_str!("json.txt")));
 
 /// Executes JSON commands on two copies of a document, which are in different databases.
 ///

@@ -34,10 +34,9 @@ enum Piece {
 }
 
 impl Language {
-    pub(super) fn parse(grammars: &[&'static str]) -> Language {
+    pub(super) fn parse(grammar: &'static str) -> Language {
         let (mut rules, mut name) = (BTreeMap::<_, Vec<_>>::new(), "");
-        let lines = grammars.iter().flat_map(|grammar| grammar.lines());
-        for mut line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        for mut line in grammar.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             if !line.starts_with(' ') {
                 (name, line) = line.split_once(" = ").expect("a rule starts with its name");
             }

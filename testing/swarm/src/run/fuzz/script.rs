@@ -6,7 +6,6 @@ use bytes::Bytes;
 use pontoon_lua::{
     Bounds, Failure, Host, Interpreter, LogLevel, Metering, Protocol, Script, Stopped, Usage, Value,
 };
-use pontoon_random::setting;
 
 use super::{
     Tally,
@@ -15,13 +14,7 @@ use super::{
 };
 use crate::Rng;
 
-static LANGUAGE: LazyLock<Language> = LazyLock::new(|| {
-    let has_limits = setting("PONTOON_FUZZ_LUA_LIMITS") == Some(1);
-    Language::parse(&[
-        include_str!("script.txt"),
-        if has_limits { include_str!("script_limits.txt") } else { "" },
-    ])
-});
+static LANGUAGE: LazyLock<Language> = LazyLock::new(|| Language::parse(include_str!("script.txt")));
 
 thread_local! {
     /// An interpreter that has run all earlier inputs, as on a long-lived server.

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{Rng, Run, Words};
 
-static LANGUAGE: LazyLock<Language> = LazyLock::new(|| Language::parse(&[include_str!("search.txt")]));
+static LANGUAGE: LazyLock<Language> = LazyLock::new(|| Language::parse(include_str!("search.txt")));
 
 /// Creates an index, and then mixes writes, schema changes and queries.
 ///
