@@ -32,6 +32,8 @@ use crate::{Rng, Shape, Target, generator::LIBRARY};
 
 /// First byte of the store keys after the applied record and the sessions (`docs/formats.md`).
 const DATA: u8 = 2;
+/// Store key of the count of slow steps, which includes the steps of failed writes.
+const SLOW_STEPS: &[u8] = b"\x06\x0c";
 
 /// The number of commands or Lua library calls that an input generated. Setup and the repetitions
 /// that check a result don't count.
@@ -235,5 +237,6 @@ fn data(store: &MemStore) -> Vec<(Bytes, Bytes)> {
         true
     };
     store.scan(&[DATA], &[], &mut collect).expect("a store in memory does not fail");
+    pairs.retain(|(key, _)| key != SLOW_STEPS);
     pairs
 }
