@@ -29,9 +29,9 @@ const VERSION: u32 = 7;
 /// Lengths of the header before a sealed record's body, and of the checksum after it.
 const SEAL_BYTES: (usize, usize) = (16, 8);
 const HEADER_BYTES_MAX: usize = 4 << 10;
-/// Maximum length of a block in a backup. The writer ends a block once it has 256 KiB, and a record
-/// has at most about 1 MiB. So a longer block is corrupt.
+/// A longer block is corrupt. Version 0.1.0 could write and restore blocks up to this length.
 const BLOCK_BYTES_MAX: usize = 8 << 20;
+const _: () = assert!(BLOCK_BYTES_MAX >= pontoon_kv::snapshot::BLOCK_BYTES_MAX);
 
 /// The header of a backup file, which records where and when the backup was taken.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -8,6 +8,7 @@ mod heads;
 mod ledger;
 mod outbox;
 mod reader;
+mod sizes;
 
 use std::{cell::RefCell, mem, ops::Range};
 
@@ -19,6 +20,7 @@ use self::{
     entry::EntryState,
     ledger::Ledger,
     outbox::Outbox,
+    sizes::Sizes,
 };
 use super::{
     audits::Audits,
@@ -31,7 +33,8 @@ use super::{
     usage::Usage,
 };
 use crate::{
-    ClockState, ClusterTime, Corruption, Database, Encoding, Index, Message, Reader, StoreError, WriteBatch,
+    ClockState, ClusterTime, Corruption, Database, Encoding, FeatureLevel, Index, Message, Reader,
+    StoreError, WriteBatch,
     store::{
         arena::Arena,
         layout::{CHUNK_BYTES, ValueId, chunk_key, head_key_len, is_head_key_of, put_head_key},
@@ -58,6 +61,7 @@ pub(crate) struct Overlay<'a> {
     pub(crate) databases: Databases,
     pub(crate) indexes: Catalog,
     pub(crate) clock: ClockState,
+    pub(crate) level: FeatureLevel,
     /// The last time that `TIME` returned, in microseconds.
     pub(crate) time_us: u64,
     /// Whether an import is open.
@@ -68,6 +72,7 @@ pub(crate) struct Overlay<'a> {
     pub(crate) entry: EntryState,
     pub(crate) cleanup: Cleanup,
     pub(crate) usage: Usage,
+    pub(crate) sizes: Sizes,
 
     // Results besides the changed records.
     pub(crate) outbox: Outbox,
@@ -110,12 +115,14 @@ impl<'a> Overlay<'a> {
             databases,
             indexes: Catalog::default(),
             clock: ClockState::default(),
+            level: FeatureLevel::FIRST,
             time_us: 0,
             is_importing: false,
             suspends_expiry: false,
             entry: EntryState::new(base, ClusterTime(0)),
             cleanup: Cleanup::default(),
             usage: Usage::default(),
+            sizes: Sizes::default(),
             outbox: Outbox::default(),
             touches: Touches::default(),
             audits: Audits::default(),
@@ -143,6 +150,7 @@ impl<'a> Overlay<'a> {
     pub(crate) fn begin_request(&mut self) {
         self.usage.begin_request();
         self.batch.begin_request();
+        self.sizes = Sizes::default();
     }
 
     /// The time up to which keys have expired. Nothing expires for the operations of an import.
@@ -227,6 +235,7 @@ impl<'a> Overlay<'a> {
     /// Writes a record, or deletes it if `record` is `None`.
     pub(crate) fn put(&mut self, key: Bytes, record: Option<Bytes>) {
         let bytes = key.len() + record.as_ref().map_or(0, Bytes::len);
+        self.sizes.add_record(&key, bytes);
         let is_own = self.batch.put(key, record.map_or(Change::Deleted, Change::Replaced));
         self.usage.add_record(bytes, is_own);
     }
@@ -238,7 +247,9 @@ impl<'a> Overlay<'a> {
         range: Range<usize>,
         bytes: &[u8],
     ) -> Result<usize, StoreError> {
-        self.batch.splice(self.store, &mut self.usage, key, range, bytes)
+        let len = self.batch.splice(self.store, &mut self.usage, key, range, bytes)?;
+        self.sizes.add_record(key, key.len() + len);
+        Ok(len)
     }
 
     pub(crate) fn empty(&mut self, database: Database) {

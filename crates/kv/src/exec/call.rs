@@ -18,7 +18,7 @@ mod strings;
 mod subscriptions;
 mod writes;
 
-use std::ops::Range;
+use std::{mem, ops::Range};
 
 use bytes::Bytes;
 
@@ -149,6 +149,10 @@ impl<'a, 's> Call<'a, 's> {
             result = Err(failure);
         }
         if let (State::Log(state), Some(savepoint)) = (&mut self.state, savepoint) {
+            if let Some(error) = mem::take(&mut state.sizes).violation(self.limits) {
+                result = result.and(Err(error.into()));
+            }
+            self.budget.is_undone = result.is_err();
             match &result {
                 Ok(_) => state.close_savepoint(),
                 Err(_) => state.undo(savepoint),

@@ -330,7 +330,7 @@ impl Command {
     fn check_args(&self, limits: &Limits) -> Result<(), LimitExceeded> {
         let stores = self.spec.has(DENYOOM);
         // Keys and values from before a limit was lowered can still be read and removed.
-        let keys_max = if stores { limits } else { &Limits::LARGEST }.key_bytes_max;
+        let keys_max = if stores { limits.key_bytes_max } else { limits.argument_bytes_max() };
         let others_max = match stores {
             _ if self.spec.has(TAKES_DUMP) => u32::MAX,
             true => limits.value_bytes_max,

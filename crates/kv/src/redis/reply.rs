@@ -36,6 +36,10 @@ impl CommandError {
     /// The value would exceed `value-bytes-max`.
     pub const VALUE_TOO_LARGE: CommandError =
         CommandError::over(Limit::ValueBytes, "ERR string exceeds maximum allowed size (value-bytes-max)");
+    /// The command would write a record that no snapshot or backup could hold.
+    pub const RECORD_TOO_LARGE: CommandError = CommandError::new(
+        "ERR not executed: a key or name is too long to store; use a shorter one, or rename or delete the key",
+    );
     /// The reply would be too large: the command asks for several large values.
     pub const REPLY_TOO_LARGE: CommandError = CommandError::over(
         Limit::ReplyBytes,
@@ -104,6 +108,7 @@ impl CommandError {
         [
             CommandError::KEY_TOO_LARGE,
             CommandError::VALUE_TOO_LARGE,
+            CommandError::RECORD_TOO_LARGE,
             CommandError::REPLY_TOO_LARGE,
             CommandError::TOO_MANY_STEPS,
             CommandError::SCRIPT_TOO_LONG,

@@ -20,6 +20,10 @@ pub const APPLIED_KEY: &[u8] = &[0x00];
 /// Length of the longest key that a store must accept.
 pub const STORE_KEY_BYTES_MAX: usize = u16::MAX as usize;
 
+/// Maximum length of a record with its store key. No command can write a longer one from feature
+/// level 2 on, and every reader of snapshots and backups accepts it.
+pub const RECORD_BYTES_MAX: usize = 3 << 20;
+
 /// Size of a chunk, in bytes. The last chunk of a value may be shorter. A string of up to this size
 /// is in its head record, and has no chunks.
 pub const CHUNK_BYTES: usize = 4096;
@@ -72,6 +76,8 @@ pub(crate) const INDEX_DEFINITION: u8 = 0x20;
 pub(crate) const INDEX_NAME: u8 = 0x21;
 pub(crate) const DROPPED_INDEX: u8 = 0x22;
 pub(crate) const BACKFILL_PAUSE: u8 = 0x23;
+pub(crate) const PENALTIES: u8 = 0x24;
+pub(crate) const CONSISTENCY: u8 = 0x25;
 
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;

@@ -9,7 +9,11 @@ use std::ops::RangeInclusive;
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{layout::APPLIED_KEY, state_hash::StateHash};
+use super::{
+    corruption::Quoted,
+    layout::{APPLIED_KEY, RECORD_BYTES_MAX, database_of, is_head_key, user_key},
+    state_hash::StateHash,
+};
 use crate::{
     Applied, DecodeError, Encoding, GroupId, Reader, StoreError,
     codec::{Decoder, put_bytes, put_varint},
@@ -18,6 +22,12 @@ use crate::{
 /// Target size of a block's pairs, in bytes. A single pair can exceed it, because keys and scripts
 /// can be up to 1 MiB.
 pub const BLOCK_BYTES: usize = 256 << 10;
+
+/// Maximum length of a block. The writer never exceeds it, and all readers must accept it.
+pub const BLOCK_BYTES_MAX: usize = (4 << 20) - (4 << 10);
+
+// The last record may begin just before the target size. The rest is for lengths and framing.
+const _: () = assert!(BLOCK_BYTES + RECORD_BYTES_MAX + (4 << 10) <= BLOCK_BYTES_MAX);
 
 const MAGIC: [u8; 8] = *b"PONTOONS";
 const HEADER: u8 = 1;
@@ -158,7 +168,8 @@ impl<R: Reader> SnapshotWriter<R> {
     ///
     /// # Errors
     ///
-    /// Returns an error if the view can't be read.
+    /// Returns an error if the view can't be read. [`StoreError::Unsupported`] means that the state
+    /// is intact, but has a record that is too long, which only feature level 1 can write.
     pub fn next_block(&mut self) -> Result<Option<Bytes>, StoreError> {
         let block = match self.stage {
             Stage::Header => {
@@ -203,6 +214,9 @@ impl<R: Reader> SnapshotWriter<R> {
             }
             !full
         })?;
+        if block.len() + CHECKSUM_BYTES > BLOCK_BYTES_MAX {
+            return Err(oversized(&self.from[..self.from.len() - 1]));
+        }
         if !full {
             self.stage = Stage::End;
         }
@@ -372,6 +386,17 @@ impl Header {
         from.version("snapshot", Header::VERSION)?;
         Ok(Header { group: GroupId(from.varint()?), applied: Applied::read(from)? })
     }
+}
+
+fn oversized(store_key: &[u8]) -> StoreError {
+    let record = if is_head_key(store_key) {
+        let start = user_key(&Bytes::copy_from_slice(store_key), &[]);
+        let start = Quoted(&start[..start.len().min(64)]);
+        format!("the key in database {} that starts with {start}", database_of(store_key))
+    } else {
+        format!("the record {}", Quoted(store_key))
+    };
+    StoreError::Unsupported(format!("{record} is too long for snapshots and backups: rename or delete it"))
 }
 
 /// Length of the block that begins with this frame.

@@ -32,9 +32,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a transfer can be resumed. Meanwhile, the leader can't trim its log.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum size of a frame with a block. (A block has 256 KiB, plus the rest of its last pair, such
-/// as a long key.)
-const BLOCK_FRAME_BYTES_MAX: usize = 4 << 20;
+/// Maximum size of a frame with a block.
+const BLOCK_FRAME_BYTES_MAX: usize = pontoon_kv::snapshot::BLOCK_BYTES_MAX + (4 << 10);
 
 /// A snapshot to send. Called and dropped on a thread that may wait for a disk.
 pub trait SnapshotSource {

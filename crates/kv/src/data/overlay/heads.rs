@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Overlay, batch::Change};
 use crate::{
-    ClusterTime, Database, Encoding, StoreError, Touch,
+    ClusterTime, Database, Encoding, FeatureLevel, StoreError, Touch,
     data::{
         counts::{Counts, key_bytes},
         index::ChangeKind,
@@ -95,6 +95,9 @@ impl Overlay<'_> {
         self.entry.count_key_change();
         self.note_change(&store_key, user_key, old, new);
         self.recount(database_of(&store_key), user_key, old, new)?;
+        if old.is_none() && new.is_some() {
+            self.sizes.new_key_bytes = self.sizes.new_key_bytes.max(user_key.len());
+        }
         match new {
             Some(head) => self.put_head(store_key, user_key, head),
             None => self.put(store_key, None),
@@ -111,6 +114,7 @@ impl Overlay<'_> {
         {
             let bytes_max = HEADER_BYTES_MAX + user_key.len() + collection.encoded_bytes();
             let record = head.encode(user_key, &mut Arena::for_record(bytes_max));
+            self.sizes.add_record(&store_key, store_key.len() + record.len());
             self.usage.add_record(store_key.len() + record.len(), true);
             self.usage.kept_bytes -= self.batch.rewrite(&store_key, record, &self.savepoints) as u64;
             return;

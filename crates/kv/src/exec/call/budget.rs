@@ -63,6 +63,8 @@ pub(crate) struct Budget {
     pub(super) seeds: u64,
     /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
     pub(crate) is_undecided: bool,
+    /// Whether the command that ended last has failed, and was rolled back.
+    pub(crate) is_undone: bool,
     /// See [`Call::note_pending_expiry`].
     pub(crate) has_pending_expiry: bool,
     pub(crate) slots: SlotUse,
@@ -99,6 +101,7 @@ impl Budget {
             scanned: None,
             seeds: 0,
             is_undecided: false,
+            is_undone: false,
             has_pending_expiry: false,
             slots: SlotUse::None,
             space: SpaceUse::default(),

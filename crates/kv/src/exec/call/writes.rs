@@ -163,6 +163,8 @@ impl Call<'_, '_> {
                 (None, None) => {}
             }
         }
+        // The keys only change databases, so a lowered `key-bytes-max` doesn't apply to them.
+        state.sizes.new_key_bytes = 0;
         self.check_budget()
     }
 
