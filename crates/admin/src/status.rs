@@ -170,6 +170,9 @@ pub struct DatabaseStatus {
     pub evicted_keys: u64,
     /// Whether the database has reached the size at which writes that would grow it get `-OOM`.
     pub is_full: bool,
+    /// A lower bound on the size of the keys without a TTL.
+    #[serde(default)]
+    pub persistent_bytes: u64,
 }
 
 /// The eviction policy of a database.

@@ -234,6 +234,15 @@ impl<S: Store> Machine<S> {
         Ok(Counts::load(&self.store, database)?.bytes)
     }
 
+    /// A lower bound on the part of [`Machine::database_bytes`] that has no time to live.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Machine::database_bytes`].
+    pub fn persistent_bytes(&self, database: Database) -> Result<u64, StoreError> {
+        Ok(Counts::load(&self.store, database)?.unevictable_bytes())
+    }
+
     /// Returns the keyspace hits and misses of this server's logged requests since the last call.
     pub fn take_lookups(&mut self) -> Lookups {
         mem::take(&mut self.lookups)
@@ -377,6 +386,7 @@ impl<S: Store> Machine<S> {
         state.indexes = mem::take(&mut self.indexes);
         state.time_us = self.applied.time_us;
         state.clock = self.members.clock;
+        state.level = self.applied.level;
         state.is_importing = self.is_importing;
         state.outbox.select_events(self.members.limits.event_flags());
         state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());

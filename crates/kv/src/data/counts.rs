@@ -4,7 +4,7 @@
 use bytes::BufMut;
 
 use crate::{
-    Database, DecodeError, Reader, StoreError,
+    Database, DecodeError, EvictionPolicy, FeatureLevel, Limits, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
     data::record::{Head, Stored, Value},
     store::layout::{COUNTS, SYSTEM, corrupt},
@@ -22,6 +22,9 @@ pub(crate) struct Counts {
     pub(crate) expiring_hashes: u64,
     /// Total [size](key_bytes) of the keys, plus the size of their indexes.
     pub(crate) bytes: u64,
+    /// Total size of the keys without an expiry. Level 1 keeps this at 0, so in an upgraded
+    /// database it's a lower bound.
+    pub(crate) persistent_bytes: u64,
 }
 
 impl Counts {
@@ -37,8 +40,7 @@ impl Counts {
     /// Adds a key to the counts if `sign` is 1, or subtracts it if `sign` is -1. The counts
     /// saturate, because a corrupt head record may have lost its expiry times.
     pub(crate) fn add(&mut self, sign: i64, key: &[u8], head: &Head) {
-        self.bytes =
-            self.bytes.saturating_add_signed(sign.saturating_mul(key_bytes(key, &head.value) as i64));
+        self.grow(sign.saturating_mul(key_bytes(key, &head.value) as i64), head);
         if head.value.field_expiries().is_some() {
             self.expiring_hashes = self.expiring_hashes.saturating_add_signed(sign);
         }
@@ -50,7 +52,31 @@ impl Counts {
         }
     }
 
+    /// Counts a change in the size of a key.
+    pub(crate) fn grow(&mut self, bytes: i64, head: &Head) {
+        self.bytes = self.bytes.saturating_add_signed(bytes);
+        if head.expiry.is_none() {
+            self.persistent_bytes = self.persistent_bytes.saturating_add_signed(bytes);
+        }
+    }
+
+    /// A lower bound on the size of the data that a `volatile` database can't evict.
+    pub(crate) fn unevictable_bytes(&self) -> u64 {
+        if self.expires == 0 { self.bytes } else { self.persistent_bytes }
+    }
+
+    /// Whether the database refuses a request that would grow it. A request that `drains` a queue
+    /// gets some headroom, and so does eviction, unless it has no chance of making room.
+    pub(crate) fn is_full(&self, database: Database, limits: &Limits, drains: bool) -> bool {
+        let quota = limits.quotas.of(database);
+        let cannot_evict = quota.policy == EvictionPolicy::Volatile
+            && (1..=self.unevictable_bytes()).contains(&quota.bytes_max);
+        self.bytes >= quota.full_bytes(drains)
+            || cannot_evict && !drains && limits.level >= FeatureLevel::SEARCH
+    }
+
     pub(crate) fn subtract(&mut self, other: Counts) {
+        self.persistent_bytes = self.persistent_bytes.saturating_sub(other.persistent_bytes);
         self.bytes = self.bytes.saturating_sub(other.bytes);
         self.keys = self.keys.saturating_sub(other.keys);
         self.expires = self.expires.saturating_sub(other.expires);
@@ -77,17 +103,25 @@ impl Encoding for Counts {
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {
-        out.reserve(40);
+        out.reserve(48);
         put_varint(out, self.keys);
         put_varint(out, self.expires);
         out.put_u128_le(self.expiries_ms);
         put_varint(out, self.expiring_hashes);
         put_varint(out, self.bytes);
+        if self.persistent_bytes > 0 {
+            put_varint(out, self.persistent_bytes);
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<Counts, DecodeError> {
         let (keys, expires) = (from.varint()?, from.varint()?);
         let expiries_ms = u128::from_le_bytes(from.array()?);
-        Ok(Counts { keys, expires, expiries_ms, expiring_hashes: from.varint()?, bytes: from.varint()? })
+        let (expiring_hashes, bytes) = (from.varint()?, from.varint()?);
+        let persistent_bytes = match (from.remaining() > 0).then(|| from.varint()).transpose()? {
+            Some(0) => return Err(DecodeError::Invalid("a persistent size of 0 must be omitted")),
+            bytes => bytes.unwrap_or(0),
+        };
+        Ok(Counts { keys, expires, expiries_ms, expiring_hashes, bytes, persistent_bytes })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::{ClusterTime, Database, ReadContext, Reader, StoreError, data::counts::Counts};
+use crate::{ClusterTime, Database, Limits, ReadContext, Reader, StoreError, data::counts::Counts};
 
 /// Key counts of a database that isn't empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,6 +19,16 @@ pub struct Keyspace {
     pub expiring_hashes: u64,
     /// Total size of the keys: the sum of their `MEMORY USAGE`, plus the size of their indexes.
     pub bytes: u64,
+    /// A lower bound on the total size of the keys without a time to live.
+    pub persistent_bytes: u64,
+}
+
+impl Keyspace {
+    /// Whether writes that would grow the database get `-OOM` under these limits.
+    pub fn is_full(&self, limits: &Limits) -> bool {
+        let Keyspace { database, expires, bytes, persistent_bytes, .. } = *self;
+        Counts { expires, bytes, persistent_bytes, ..Counts::default() }.is_full(database, limits, false)
+    }
 }
 
 impl fmt::Display for Keyspace {
@@ -50,7 +60,7 @@ pub(crate) fn keyspaces_at(
 ) -> Result<Vec<Keyspace>, StoreError> {
     let mut keyspaces = Vec::new();
     for database in Database::all() {
-        let Counts { keys, expires, expiries_ms, expiring_hashes, bytes } = counts(database)?;
+        let counts @ Counts { keys, expires, expiries_ms, expiring_hashes, bytes, .. } = counts(database)?;
         let average_ttl_ms = ((expiries_ms / u128::from(expires.max(1))) as u64).saturating_sub(now.0);
         keyspaces.extend((keys > 0).then_some(Keyspace {
             database,
@@ -59,6 +69,7 @@ pub(crate) fn keyspaces_at(
             average_ttl_ms,
             expiring_hashes,
             bytes,
+            persistent_bytes: counts.unevictable_bytes(),
         }));
     }
     Ok(keyspaces)

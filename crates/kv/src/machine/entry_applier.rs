@@ -355,6 +355,7 @@ impl EntryApplier<'_, '_> {
                 }
                 self.state.outbox.select_events(self.members.limits.event_flags());
                 self.applied.level = self.members.limits.level;
+                self.state.level = self.applied.level;
                 self.known.check(self.applied.level).map(|()| outcome).map_err(StoreError::from)
             }
         }

@@ -43,9 +43,9 @@ fn refusal(
     if state.entry.disks_full() && used.needs_disk && command.may_consume() && !may_use_reserve(state, used) {
         return Ok(Some(CommandError::DISK_FULL_IN_SCRIPT));
     }
-    let full_bytes = |database| limits.quotas.of(database).full_bytes(used.has_consumed);
     if used.needs_quota
-        && let Some(database) = state.grown_beyond(full_bytes)?
+        && let Some(database) =
+            state.grown_while(|database, counts| counts.is_full(database, limits, used.has_consumed))?
         && !state.are_quotas_suspended()?
     {
         return Ok(Some(database_full(database, limits)));

@@ -228,7 +228,10 @@ impl Census {
     fn check(self, reader: &dyn Reader) -> Result<Option<String>, StoreError> {
         for (database, mut counts) in Database::all().zip(self.counts) {
             counts.bytes = counts.bytes.saturating_add(index::bytes_in(reader, database)?);
-            if Counts::load(reader, database)? != counts {
+            let stored = Counts::load(reader, database)?;
+            // Keys from before level 2 may be missing from this figure.
+            counts.persistent_bytes = counts.persistent_bytes.min(stored.persistent_bytes);
+            if stored != counts {
                 return Ok(Some(format!("the key counts of database {database} are wrong")));
             }
         }

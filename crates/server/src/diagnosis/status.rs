@@ -99,7 +99,8 @@ pub(crate) fn databases(core: &CoreHandle) -> Vec<DatabaseStatus> {
                 EvictionPolicy::Volatile => Eviction::Volatile,
             },
             evicted_keys: status.evicted_keys[usize::from(database.number())],
-            is_full: bytes >= quota.full_bytes(false),
+            is_full: keyspace.is_some_and(|keyspace| keyspace.is_full(&records.limits)),
+            persistent_bytes: keyspace.map_or(0, |keyspace| keyspace.persistent_bytes),
         }
     };
     Database::all()

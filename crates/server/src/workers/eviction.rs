@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::{Database, Evictor, Machine, Quota, Reply, Store, StoreError, Sweep};
+use pontoon_kv::{Database, EvictionPolicy, Evictor, Machine, Quota, Reply, Store, StoreError, Sweep};
 use pontoon_replica::{Answer, Role};
 use pontoon_storage::state::StateHandle;
 use tokio::{
@@ -75,8 +75,10 @@ struct Pace {
     evicted_keys: u64,
     /// Growth that eviction hasn't made up for yet. Writers wait while there is any.
     debt_bytes: u64,
-    /// The last time at which the database evicted a key, or passed its throttle size.
+    /// The last time at which eviction made progress, or the database passed its throttle size.
     progressed_at: Instant,
+    /// The database's size at that time.
+    progress_bytes: u64,
 }
 
 impl QuotaWatch {
@@ -99,8 +101,17 @@ impl QuotaWatch {
         for (database, quota) in quotas.evicting() {
             let (bytes, evicted_keys) =
                 (machine.database_bytes(database)?, machine.evicted_keys()[usize::from(database.number())]);
-            let first = Pace { bytes, evicted_keys, debt_bytes: 0, progressed_at: now };
-            self.paces.entry(database).or_insert(first).update(quota, bytes, evicted_keys, now);
+            let first =
+                Pace { bytes, evicted_keys, debt_bytes: 0, progressed_at: now, progress_bytes: bytes };
+            let pace = self.paces.entry(database).or_insert(first);
+            pace.update(quota, bytes, evicted_keys, now);
+            // No delay can help a database that would be full even after evicting all that it may.
+            if pace.debt_bytes > 0
+                && quota.policy == EvictionPolicy::Volatile
+                && machine.persistent_bytes(database)? >= quota.bytes_max
+            {
+                pace.debt_bytes = 0;
+            }
             if bytes > quota.bytes_max {
                 self.overrun.notify_one();
             }
@@ -113,7 +124,11 @@ impl QuotaWatch {
 
 impl Pace {
     fn update(&mut self, quota: Quota, bytes: u64, evicted_keys: u64, now: Instant) {
-        if evicted_keys > self.evicted_keys || self.bytes <= quota.throttle_bytes() {
+        // A `volatile` database may be evicting only the keys that have just been written.
+        let has_progressed = evicted_keys > self.evicted_keys
+            && (quota.policy == EvictionPolicy::AllKeys || bytes < self.progress_bytes);
+        if has_progressed || self.bytes <= quota.throttle_bytes() {
+            self.progress_bytes = bytes;
             self.progressed_at = now;
         }
         let (grown, shrunk) = (bytes.saturating_sub(self.bytes), self.bytes.saturating_sub(bytes));
@@ -128,15 +143,14 @@ impl Pace {
 
 #[cfg(test)]
 mod tests {
-    use pontoon_kv::EvictionPolicy;
-
     use super::*;
 
     #[test]
     fn writers_wait_only_while_eviction_is_catching_up() {
         let (quota, start) =
             (Quota { bytes_max: 100 << 20, policy: EvictionPolicy::AllKeys }, Instant::now());
-        let mut pace = Pace { bytes: 0, evicted_keys: 0, debt_bytes: 0, progressed_at: start };
+        let mut pace =
+            Pace { bytes: 0, evicted_keys: 0, debt_bytes: 0, progressed_at: start, progress_bytes: 0 };
         let mut waits = |mib: u64, evicted_keys, seconds| {
             pace.update(quota, mib << 20, evicted_keys, start + Duration::from_secs(seconds));
             pace.debt_bytes > 0
@@ -147,5 +161,18 @@ mod tests {
         assert!(waits(155, 1, 21));
         assert!(waits(150, 2, 22));
         assert!(!waits(147, 3, 23), "twice the growth is gone");
+    }
+
+    #[test]
+    fn evicting_only_the_newest_keys_is_no_progress() {
+        let (quota, start) = (Quota { bytes_max: 8 << 20, policy: EvictionPolicy::Volatile }, Instant::now());
+        let mut pace =
+            Pace { bytes: 0, evicted_keys: 0, debt_bytes: 0, progressed_at: start, progress_bytes: 0 };
+        for second in 0..12 {
+            let now = start + Duration::from_secs(second);
+            pace.update(quota, (20 << 20) + 500, second, now);
+            assert_eq!(pace.debt_bytes > 0, second < 10);
+            pace.update(quota, 20 << 20, second + 1, now);
+        }
     }
 }

@@ -194,8 +194,7 @@ impl Overlay<'_> {
             (Some(old), Some(new)) if old.expiry == new.expiry && has_fields(old) == has_fields(new) => {
                 match key_bytes(key, &new.value).wrapping_sub(key_bytes(key, &old.value)) as i64 {
                     0 => Ok(()),
-                    growth => self
-                        .count(database, |counts| counts.bytes = counts.bytes.saturating_add_signed(growth)),
+                    growth => self.count(database, |counts| counts.grow(growth, new)),
                 }
             }
             _ => {
@@ -228,6 +227,9 @@ impl Overlay<'_> {
     ) -> Result<(), StoreError> {
         let mut counts = self.counts(database)?;
         change(&mut counts);
+        if self.level < FeatureLevel::SEARCH {
+            counts.persistent_bytes = 0;
+        }
         // An empty database has no record, so it also forgets any bytes of corrupt keys. Indexes
         // subtract their bytes only after the last key is gone, and a new one may come first.
         if counts.keys == 0 && !self.indexes.has_index_in(database) {
@@ -243,17 +245,15 @@ impl Overlay<'_> {
         self.ledger.get(self.store, database, self.savepoints.len())
     }
 
-    /// Finds a database that has grown since the innermost savepoint, although it already had at
-    /// least `bytes_max` bytes then.
-    pub(crate) fn grown_beyond(
+    /// Finds a database that has grown since the innermost savepoint, although it was full then.
+    pub(crate) fn grown_while(
         &self,
-        bytes_max: impl Fn(Database) -> u64,
+        is_full: impl Fn(Database, &Counts) -> bool,
     ) -> Result<Option<Database>, StoreError> {
         let depth = self.savepoints.len();
         for (database, counts) in self.ledger.changed(depth) {
-            let excess = bytes_max(database)..counts.bytes;
-            if !excess.is_empty() && excess.contains(&self.ledger.get(self.store, database, depth - 1)?.bytes)
-            {
+            let before = self.ledger.get(self.store, database, depth - 1)?;
+            if counts.bytes > before.bytes && is_full(database, &before) {
                 return Ok(Some(database));
             }
         }

@@ -45,7 +45,7 @@ impl Call<'_, '_> {
     /// it has ended needs this, because all other growth is checked at the end of the request.
     pub(crate) fn check_quota(&mut self) -> Result<(), Failure> {
         let database = self.database();
-        let is_full = self.counts(database)?.bytes >= self.limits.quotas.of(database).full_bytes(false);
+        let is_full = self.counts(database)?.is_full(database, self.limits, false);
         if is_full && !self.are_quotas_suspended()? {
             return Err(database_full(database, self.limits).into());
         }

@@ -35,16 +35,25 @@ pub(super) fn disk_advice(case: &Case) -> String {
 }
 
 fn full(case: &Case) -> Option<Problem> {
-    let mut full = case.databases.iter().filter(|database| database.is_full);
-    let &DatabaseStatus { number, bytes, bytes_max, eviction, .. } = full.next()?;
-    let advice = match eviction {
-        Eviction::Never => "Delete keys, let its queues drain,",
-        Eviction::AllKeys => "Wait for eviction to catch up,",
-        Eviction::Volatile => "Only keys with a TTL can be evicted, so set TTLs, delete keys,",
+    // At level 1, such a cache keeps accepting writes, and evicts them at once.
+    let cannot_evict = |database: &DatabaseStatus| {
+        database.eviction == Eviction::Volatile
+            && database.bytes_max.is_some_and(|max| database.persistent_bytes >= max)
     };
+    let mut full = case.databases.iter().filter(|database| database.is_full || cannot_evict(database));
+    let &DatabaseStatus { number, bytes, bytes_max, eviction, is_full, persistent_bytes, .. } =
+        full.next()?;
+    let advice = match eviction {
+        Eviction::Never => "Delete keys, let its queues drain,".into(),
+        Eviction::AllKeys => "Wait for eviction to catch up,".into(),
+        Eviction::Volatile => format!(
+            "Only keys with a TTL can be evicted, and at least {} have none, so set TTLs, delete keys,",
+            size(persistent_bytes)
+        ),
+    };
+    let effect = if is_full { "writes that would grow it are refused" } else { "it can't cache anything" };
     let mut sentence = format!(
-        "Database {number} is full ({}, with a limit of {}), so writes that would grow it are refused. \
-         {advice} or raise the limit.",
+        "Database {number} is full ({}, with a limit of {}), so {effect}. {advice} or raise the limit.",
         size(bytes),
         size(bytes_max?)
     );
