@@ -8,6 +8,7 @@ pub(crate) mod guard;
 pub(crate) mod members;
 pub(crate) mod metadata;
 mod new_cluster;
+mod penalties;
 pub(crate) mod prefetch;
 pub mod proposal;
 pub mod session;
@@ -24,7 +25,7 @@ use pontoon_resp::cluster::Moved;
 
 pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::{members_after, shard_of};
-use self::{session::Sessions, slow_steps::SlowSteps};
+use self::{penalties::Penalties, session::Sessions, slow_steps::SlowSteps};
 use crate::{
     Applied, Audit, ClusterTime, Command, Corruption, Database, Entry, Levels, Limit, Limits, Lookups,
     Members, Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
@@ -74,6 +75,7 @@ pub struct Machine<S> {
     expiry: ExpiryIndex,
     reaper: Reaper,
     slow_steps: SlowSteps,
+    penalties: Penalties,
     arena: Arena,
     observer: Option<Box<dyn Observer>>,
     /// The feature levels that this binary supports.
@@ -119,6 +121,7 @@ impl<S: Store> Machine<S> {
         let expiry = ExpiryIndex::load(&store)?;
         let reaper = Reaper::load(&store)?;
         let slow_steps = SlowSteps::load(&store)?;
+        let penalties = Penalties::load(&store)?;
         Ok(Machine {
             store,
             applied,
@@ -131,6 +134,7 @@ impl<S: Store> Machine<S> {
             expiry,
             reaper,
             slow_steps,
+            penalties,
             arena: Arena::default(),
             observer: None,
             known,
@@ -405,6 +409,7 @@ impl<S: Store> Machine<S> {
             refusals: &mut self.refusals,
             reaper: &mut self.reaper,
             slow_steps: &mut self.slow_steps,
+            penalties: &mut self.penalties,
             state: &mut state,
             is_served,
             known: self.known,

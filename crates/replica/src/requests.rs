@@ -162,6 +162,11 @@ impl Requests {
         self.calls.has_change(wanted)
     }
 
+    /// Returns the number of changes that clients are waiting for.
+    pub(crate) fn awaited_changes(&self) -> usize {
+        self.calls.awaited_changes()
+    }
+
     /// Stops proposing obsolete changes, unless a client is waiting for them.
     pub(crate) fn withdraw_changes(&mut self, is_obsolete: impl Fn(&Change) -> bool) {
         self.calls.withdraw_changes(is_obsolete);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{
     applying::{Applying, applying},
     guard::{on_full_disks, try_read},
+    penalties::Penalties,
     proposal::Proposals,
     session::{Sessions, Use},
     slow_steps::{SlowSteps, is_slow},
@@ -70,6 +71,7 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) refusals: &'a mut Vec<Limit>,
     pub(super) reaper: &'a mut Reaper,
     pub(super) slow_steps: &'a mut SlowSteps,
+    pub(super) penalties: &'a mut Penalties,
     pub(crate) state: &'a mut Overlay<'s>,
     /// Whether the caller needs the outcomes of the requests in a server's session.
     pub(super) is_served: &'a dyn Fn(SessionId) -> bool,
@@ -123,6 +125,7 @@ impl EntryApplier<'_, '_> {
             now = ClusterTime(now.0 + mutants::clock_ahead_ms());
         }
         self.sessions.expire(now, self.members.limits.session_ttl_ms, self.state);
+        self.penalties.expire(self.state);
         match entry.membership() {
             Some(membership) => self.membership(membership.map_err(|error| unreadable(entry, error))?),
             None if entry.data.is_empty() => {}
@@ -238,13 +241,15 @@ impl EntryApplier<'_, '_> {
             _ => None,
         };
         let mut execute = |state: &mut Overlay<'_>| {
-            let outcome = if let Some(has_room) = has_room {
-                on_full_disks(state, command, has_room, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply)
-            } else if guard != Guard::None && command.is_read() {
-                try_read(state, command, limits, &mut budget)?.map_or(DEFERRED, Outcome::Reply)
-            } else {
-                Outcome::Reply(execute(state, command, limits, &mut budget)?)
-            };
+            let outcome = self.penalties.run(command, limits, state, &mut budget, |state, budget| {
+                Ok(if let Some(has_room) = has_room {
+                    on_full_disks(state, command, has_room, limits, budget)?.map_or(DEFERRED, Outcome::Reply)
+                } else if guard != Guard::None && command.is_read() {
+                    try_read(state, command, limits, budget)?.map_or(DEFERRED, Outcome::Reply)
+                } else {
+                    Outcome::Reply(execute(state, command, limits, budget)?)
+                })
+            })?;
             Ok(if let SlotUse::Unowned(slot) = budget.slots { moved(slot) } else { outcome })
         };
         let outcome = match write_id {
@@ -349,7 +354,11 @@ impl EntryApplier<'_, '_> {
                 Ok(Outcome::Refused(Refusal::Overtaken))
             }
             Proposal::Admin { ref change, .. } => {
+                let limits = self.members.limits;
                 let outcome = system::change(change, self.members, self.users, self.applied, self.state)?;
+                if self.members.limits != limits {
+                    self.penalties.clear(self.state);
+                }
                 if matches!(change, Change::Users { .. } | Change::Adopt { .. }) {
                     self.sessions.close_orphans(self.users, self.state);
                 }

@@ -121,5 +121,6 @@ pub(super) fn on_full_disks(
         return Ok(Some(reply));
     }
     state.undo(savepoint);
+    budget.is_undone = true;
     Ok(Some(REFUSAL.into()))
 }

@@ -22,6 +22,7 @@ pub(super) fn execute_within(
     budget.space.add(command.spec(), false);
     if let Some(error) = refusal(state, command, limits, budget.space)? {
         state.undo(savepoint);
+        budget.is_undone = true;
         return Ok(error.into());
     }
     state.close_savepoint();

@@ -11,6 +11,10 @@ use crate::{
     requests::Eligible,
 };
 
+/// Number of changes to members, users or settings that may wait even on an overloaded server, so
+/// that an operator's remedy gets through.
+const RESERVED_CHANGES: usize = 16;
+
 impl Replica {
     /// Whether the replica has room for this request. If not, it would answer the request as not
     /// executed.
@@ -20,6 +24,12 @@ impl Replica {
         let bytes_max = self.config.waiting_bytes_max;
         // `value-bytes-max` may permit a request that is larger than this limit.
         self.waiting() < self.config.waiting_max && waiting_bytes + bytes.min(bytes_max / 2) <= bytes_max
+            || self.has_reserve_for(request)
+    }
+
+    #[cold]
+    fn has_reserve_for(&self, request: &Request) -> bool {
+        matches!(request, Request::Change(_)) && self.requests.awaited_changes() < RESERVED_CHANGES
     }
 
     /// Whether a new request would probably time out, because the state machine is behind. Requests
@@ -44,7 +54,7 @@ impl Replica {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Rejoining)));
             return;
         }
-        if !self.has_room(&request) || self.applies_late() {
+        if !self.has_room(&request) || self.applies_late() && !self.has_reserve_for(&request) {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy)));
             return;
         }
@@ -154,7 +164,7 @@ impl Replica {
         let eligible = if self.apply_lag.is_stalled(self.now) {
             // Requests wait outside the log, where they can time out as not executed. Each member
             // decides this for its own clients, so a leader never holds back forwarded proposals.
-            Eligible::Nothing
+            if self.requests.awaited_changes() > 0 { Eligible::Calls } else { Eligible::Nothing }
         } else if self.members.cut().is_some() {
             // While a split holds writes, the state machine would only refuse them.
             Eligible::Calls

@@ -1,6 +1,6 @@
 //! Pending session management calls and cluster changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_kv::{CallId, Change, Outcome, Proposal, WaitKey};
 
@@ -17,6 +17,8 @@ pub(crate) struct Calls {
     calls: BTreeMap<CallId, Call>,
     unproposed: BTreeMap<u64, CallId>,
     waiters: BTreeMap<u64, (Waiter, CallId)>,
+    /// The numbers of the clients' calls that are changes.
+    awaited_changes: BTreeSet<u64>,
     next_number: u64,
     retry_timeout: RetryTimeout,
 }
@@ -36,6 +38,7 @@ impl Calls {
             calls: BTreeMap::new(),
             unproposed: BTreeMap::new(),
             waiters: BTreeMap::new(),
+            awaited_changes: BTreeSet::new(),
             next_number: 0,
             retry_timeout,
         }
@@ -46,8 +49,15 @@ impl Calls {
         self.waiters.len()
     }
 
+    pub(crate) fn awaited_changes(&self) -> usize {
+        self.awaited_changes.len()
+    }
+
     /// Adds a client's call.
     pub(crate) fn push(&mut self, ticket: Ticket, proposal: Proposal, deadline: u64) {
+        if matches!(proposal, Proposal::Admin { .. }) {
+            self.awaited_changes.insert(self.next_number);
+        }
         let (number, id) = self.enter(proposal);
         self.waiters.insert(number, (Waiter::new(ticket, 0, deadline), id));
     }
@@ -160,6 +170,7 @@ impl Calls {
     fn remove(&mut self, id: CallId) -> Option<Call> {
         let call = self.calls.remove(&id)?;
         self.unproposed.remove(&call.number);
+        self.awaited_changes.remove(&call.number);
         Some(call)
     }
 

@@ -32,8 +32,8 @@ use crate::{Rng, Shape, Target, generator::LIBRARY};
 
 /// First byte of the store keys after the applied record and the sessions (`docs/formats.md`).
 const DATA: u8 = 2;
-/// Store key of the count of slow steps, which includes the steps of failed writes.
-const SLOW_STEPS: &[u8] = b"\x06\x0c";
+/// Store keys of the count of slow steps and the penalty table, which both track failed writes.
+const ACCOUNTING: [&[u8]; 2] = [b"\x06\x0c", b"\x06\x24"];
 
 /// The number of commands or Lua library calls that an input generated. Setup and the repetitions
 /// that check a result don't count.
@@ -214,9 +214,11 @@ fn reopen(store: &MemStore) -> Machine<MemStore> {
     Machine::open(store.clone(), Applied::default()).expect("a valid state can be opened")
 }
 
-/// Whether the reply to the command doesn't depend on random numbers.
+/// Whether the reply to the command doesn't depend on random numbers or the exact time.
 fn is_certain(command: &Command) -> bool {
-    let is_random = |part: &Command| part.name().contains("rand") || part.spec().is_in(Categories::SCRIPTING);
+    let is_random = |part: &Command| {
+        part.name().contains("rand") || part.name() == "time" || part.spec().is_in(Categories::SCRIPTING)
+    };
     !command.parts().iter().any(is_random)
 }
 
@@ -237,6 +239,6 @@ fn data(store: &MemStore) -> Vec<(Bytes, Bytes)> {
         true
     };
     store.scan(&[DATA], &[], &mut collect).expect("a store in memory does not fail");
-    pairs.retain(|(key, _)| key != SLOW_STEPS);
+    pairs.retain(|(key, _)| !ACCOUNTING.contains(&&key[..]));
     pairs
 }
