@@ -125,6 +125,11 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} has {{ $value }} corrupt keys"
+      - alert: PontoonDiverged
+        expr: max by (job, shard) (pontoon_diverged_members) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "the servers of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} hold different data"
       - alert: PontoonOverLimit
         # Job queues retry a refused request forever, and often log nothing.
         expr: sum by (job, shard, setting) (increase(pontoon_limit_refusals_total[15m])) >= 3

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Health, Member};
+use crate::{Consistency, Health, Member};
 
 /// The reply to `PONTOON DOCTOR`, and the output of `pontoon doctor --json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,6 +21,8 @@ pub struct Diagnosis {
     pub health: Health,
     /// All members of the shard, so that a client can ask the others, too.
     pub members: Vec<Member>,
+    /// The findings of the background check, or `None` if it is off.
+    pub consistency: Option<Consistency>,
     /// Current problems, followed by past problems.
     pub problems: Vec<Problem>,
 }
@@ -98,6 +100,10 @@ pub enum Cause {
     WrongClock,
     /// Commands have found corrupt values.
     CorruptKeys,
+    /// The members hold different data.
+    Diverged,
+    /// A write has taken far more time or memory than its budget allows.
+    RunawayWrite,
     /// A cluster limit keeps refusing requests, which may block a job queue.
     OverLimit,
     /// The server's disk will soon be full.

@@ -61,6 +61,8 @@ pub struct ServerStatus {
     pub waiting: u64,
     /// Number of keys in which commands have found a corrupt value.
     pub corrupt_keys: u64,
+    /// The findings of the background check, or `None` if it's off or needs `pontoon upgrade`.
+    pub consistency: Option<Consistency>,
     /// How many milliseconds the cluster time is ahead of a quorum's clocks. Always 0 except on the
     /// leader.
     pub clock_ahead_ms: u64,
@@ -94,6 +96,19 @@ pub struct ServerStatus {
     /// Whether the request came through a proxy, in which case the address that the client used
     /// isn't this server's.
     pub is_proxied: bool,
+}
+
+/// The findings of the check with which a shard's members compare their data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Consistency {
+    /// Seconds since the last complete pass over the data ended, or `None` if there was none yet.
+    pub pass_age_s: Option<u64>,
+    /// The members that missed a part of that pass.
+    pub absent: Vec<u64>,
+    /// The members whose data differs from a quorum's. If no quorum agrees, all that were compared.
+    pub diverged: Vec<u64>,
+    /// The diverged member that has been told to stop.
+    pub quarantined: Option<u64>,
 }
 
 /// A server's role in its current term.
@@ -276,6 +291,25 @@ impl ServerStatus {
     /// Returns the member with this id.
     pub fn member(&self, id: u64) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id)
+    }
+}
+
+/// Formats a line for operators, such as `consistency check: last complete pass 40 s ago`.
+impl std::fmt::Display for Consistency {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("consistency check: ")?;
+        if !self.diverged.is_empty() {
+            write!(f, "MISMATCH on {}; ", crate::name_all("server", &self.diverged))?;
+        }
+        match self.pass_age_s {
+            None => f.write_str("no complete pass yet")?,
+            Some(age @ ..120) => write!(f, "last complete pass {age} s ago")?,
+            Some(age) => write!(f, "last complete pass {} min ago", age / 60)?,
+        }
+        if !self.absent.is_empty() {
+            write!(f, ", partly without {}", crate::name_all("server", &self.absent))?;
+        }
+        Ok(())
     }
 }
 

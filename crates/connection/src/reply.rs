@@ -176,6 +176,9 @@ fn refused(refusal: Refusal) -> Reply {
         Refusal::Level => {
             "ERR not done: not all servers support the next feature level: `pontoon status` lists their versions"
         }
+        Refusal::Diverged => {
+            "ERR not done: the servers' data has diverged, so resolve that first: see docs/operations/divergence.md"
+        }
         Refusal::LastMember => {
             "ERR not executed: this is the last member that can vote: add another server first"
         }

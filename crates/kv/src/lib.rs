@@ -90,6 +90,7 @@ pub use machine::{
     BATCH_BYTES_MAX, Machine,
     applying::{ApplyCursor, ProposalId, applying},
     archive::{ArchiveRecord, Entries},
+    consistency,
     evictor::{Evictor, Sweep},
     guard::Guard,
     members::{Addresses, MEMBERS_MAX, Member, MemberPurpose, Members, Replacement},

@@ -2,6 +2,7 @@
 
 pub(crate) mod applying;
 pub(crate) mod archive;
+pub mod consistency;
 mod entry_applier;
 pub(crate) mod evictor;
 pub(crate) mod guard;
@@ -304,6 +305,13 @@ impl<S: Store> Machine<S> {
         self.store.view()
     }
 
+    /// The key range to hash, if the last applied entry began a round of the [consistency] check.
+    /// A batch always ends with such an entry, so call this after each batch.
+    pub fn range_to_hash(&self) -> Option<consistency::Range<S::View>> {
+        let round = &self.members.consistency.round;
+        (round.is_open && round.index == self.applied.index).then(|| round.range(self.view()))
+    }
+
     /// Executes a read on the current state. Panics if the command is a write.
     ///
     /// # Errors
@@ -434,6 +442,7 @@ impl<S: Store> Machine<S> {
                 || applier.state.len() >= BATCH_RECORDS_MAX
                 || applier.weight() >= BATCH_WEIGHT_MAX
                 || applier.state.outbox.is_full()
+                || applier.members.consistency.round.index == entry.index
             {
                 break;
             }

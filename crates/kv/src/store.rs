@@ -54,6 +54,13 @@ impl ConfState {
         lists.into_iter().flatten().copied()
     }
 
+    /// Whether the chosen members include a majority of the voters, and of any outgoing voters.
+    pub fn is_quorum(&self, is_chosen: impl Fn(NodeId) -> bool) -> bool {
+        let is_majority =
+            |voters: &[NodeId]| 2 * voters.iter().filter(|node| is_chosen(**node)).count() > voters.len();
+        is_majority(&self.voters) && (!self.is_joint() || is_majority(&self.voters_outgoing))
+    }
+
     /// Whether the group is in joint consensus, which requires both the old and the new quorum.
     pub fn is_joint(&self) -> bool {
         !self.voters_outgoing.is_empty()

@@ -4,6 +4,9 @@ use pontoon_kv::{Addresses, Applied, DirectoryId, Entry, GroupId, Index, Levels,
 
 use crate::HardState;
 
+/// The default of [`Config::check_range_bytes`], which takes a few tens of milliseconds to hash.
+pub(crate) const CHECK_RANGE_BYTES: u64 = 16 << 20;
+
 /// A member's configuration. Unless noted, times are in ticks and sizes are in bytes.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -56,6 +59,8 @@ pub struct Config {
     /// Maximum size of the newest log entries in memory. Entries that aren't applied and durable
     /// yet stay in memory even above this size.
     pub window_bytes_max: u64,
+    /// The size of the key range in one round of the [consistency check](pontoon_kv::consistency).
+    pub check_range_bytes: u64,
 }
 
 impl Config {
@@ -83,6 +88,7 @@ impl Config {
             unwritten_bytes_max: 64 << 20,
             log_bytes_max: Some(128 << 20),
             window_bytes_max: 8 << 20,
+            check_range_bytes: CHECK_RANGE_BYTES,
         }
     }
 }

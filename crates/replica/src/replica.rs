@@ -1,6 +1,7 @@
 //! The [`Replica`] type and its entry points. The submodules contain the input handlers.
 
 mod bootstrap;
+mod consistency;
 mod flow_control;
 mod gossip;
 mod inputs;

@@ -40,7 +40,8 @@ use crate::{
     peer::{self, GroupSink, Peers},
     settings::GROUP,
     workers::{
-        ApplyWatch, Fatal, OnDemand, StagedSnapshots, digest, evict, pin_for_backups, threads::Threads,
+        ApplyWatch, Fatal, OnDemand, QUARANTINED, StagedSnapshots, digest, evict, pin_for_backups,
+        threads::Threads,
     },
 };
 
@@ -114,6 +115,9 @@ impl Server {
         let fatal = Fatal(fatal);
         let recovered = Recovered::open(&directory, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
         recovered.check_purpose(&settings)?;
+        if recovered.machine.members().consistency.quarantined == Some(settings.node) {
+            return Err(StartError { text: QUARANTINED.into(), cause: Cause::Permanent });
+        }
 
         // Members refuse an old copy of a data directory, which they recognize by the end of its
         // log.

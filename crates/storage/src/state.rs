@@ -24,6 +24,7 @@ mod handle;
 mod keys;
 mod memtable;
 mod records;
+mod scrub;
 mod signals;
 mod stage;
 mod stall_watch;
@@ -57,6 +58,7 @@ use self::{
 pub use self::{
     error::OpenError,
     handle::{CachedReader, StateHandle},
+    scrub::Scrub,
     stage::{Stage, StageError, Staged},
     stall_watch::{Stall, StallWatch},
 };

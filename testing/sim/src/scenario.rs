@@ -107,6 +107,7 @@ impl Scenario {
         let faults_for_us = rng.within((3 * SECOND, 15 * SECOND));
         setup.idioms.queues = *rng.pick(&[0, 0, 10, 30]);
         setup.config.member_check_ticks = *rng.pick(&[4, 10, 40]);
+        setup.config.check_range_bytes = [2 << 10, 16 << 10, 128 << 10][(seed % 3) as usize];
         let swarm = rng.chance(0.5);
         // The rate of the cluster clock can be checked only if all other clocks are right.
         if faults.kinds.contains(&FaultKind::WrongClock) && rng.chance(0.6) {

@@ -7,7 +7,7 @@ use std::{
 
 use pontoon_cli_support::{
     backup::{Freshness, Incoming},
-    remote::info::ask_all,
+    remote::info::{answers, ask_all},
     terminal::failure::Failure,
 };
 use pontoon_kv::Index;
@@ -156,6 +156,14 @@ fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
     true
 }
 
+/// Whether the newer base backups may have come from a diverged server.
+fn may_have_diverged(shared: &Shared) -> bool {
+    let servers = shared.servers.lock().clone();
+    let rows = ask_all(servers, &shared.access);
+    let newest = answers(&rows).map(|(_, status)| status).max_by_key(|status| status.applied_index);
+    newest.is_none_or(|status| status.consistency.as_ref().is_some_and(|check| !check.diverged.is_empty()))
+}
+
 /// Deletes objects that aren't needed for any restore within `--retention`. `done` tracks the last
 /// pass that was completed or abandoned.
 fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failure> {
@@ -175,6 +183,10 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
         dependent_shard(archive, &bases, retention, now.0.saturating_sub(period.as_millis() as u64))?
     {
         info!(%shard, "keeping expired objects because a shard that was split off needs them");
+        return Ok(());
+    }
+    if may_have_diverged(shared) {
+        warn!("keeping expired objects because the servers are down or their data has diverged");
         return Ok(());
     }
     match archive.check_bytes(&retention.base) {

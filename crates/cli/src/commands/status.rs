@@ -85,9 +85,13 @@ impl Report {
         Report { shard, rows: without_proxies(rows), health, problems }
     }
 
-    /// Whether the shard is healthy, and this client reaches the members that it was given.
+    /// Whether the shard is healthy and consistent, and this client reaches the given members.
     fn is_good(&self) -> bool {
-        self.health.is_healthy() && self.problems.iter().all(|problem| problem.cause != Cause::Unreachable)
+        self.health.is_healthy()
+            && self
+                .problems
+                .iter()
+                .all(|problem| !matches!(problem.cause, Cause::Unreachable | Cause::Diverged))
     }
 
     fn describe(&self) -> String {
@@ -97,6 +101,10 @@ impl Report {
             + &tables::standbys(health)
             + &tables::proxies(rows);
         text += &tables::databases(rows);
+        let newest = answers(rows).map(|(_, status)| status).max_by_key(|status| status.applied_index);
+        if let Some(check) = newest.and_then(|status| status.consistency.as_ref()) {
+            text += &format!("{check}\n");
+        }
         text += &diagnosis::describe_problems(problems);
         text += &pins::note(rows);
         if health.leader.is_some() {

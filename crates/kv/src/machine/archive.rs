@@ -8,7 +8,7 @@ use crate::{
 /// No entry with a [`Change::SetClock`] is longer than this.
 const CORRECTION_BYTES_MAX: usize = 40;
 /// Size above which an entry is assumed not to be a pure report, to avoid decoding it.
-const REPORT_BYTES_MAX: usize = 256;
+const REPORT_BYTES_MAX: usize = 1024;
 
 /// The progress of the cluster's archive, as its archivers have reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -68,11 +68,12 @@ impl Entry {
         }
     }
 
-    /// Whether this entry contains only archiver reports. Such an entry doesn't count as lag and is
-    /// archived only along with later entries, or every report would trigger another.
+    /// Whether this entry contains only reports of archivers or of the consistency check. Such an
+    /// entry doesn't count as lag and is archived only along with later entries, or an idle
+    /// cluster's archive would never rest.
     pub fn is_archive_report(&self) -> bool {
         let is_report = |proposal: &Proposal| {
-            matches!(proposal, Proposal::Admin { change: Change::RecordArchive(_), .. })
+            matches!(proposal, Proposal::Admin { change: Change::RecordArchive(_) | Change::Check(_), .. })
         };
         self.data.len() <= REPORT_BYTES_MAX
             && Proposals::decode(self.data.clone()).is_ok_and(|proposals| proposals.iter().all(is_report))

@@ -14,6 +14,7 @@ use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 
 pub use self::record::{Addresses, Member, MemberPurpose, Replacement};
 use super::{
+    consistency::Consistency,
     metadata::Metadata,
     shards::{Origin, Shard, ShardRecords, ShardServer},
     split::{self, Split, SplitRefusal},
@@ -61,6 +62,8 @@ pub struct Members {
     pub split: Option<Split>,
     /// This shard's version of the cluster metadata.
     pub metadata: Metadata,
+    /// The state of the members' consistency check.
+    pub consistency: Consistency,
     pub(super) shards: ShardRecords,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
@@ -80,6 +83,7 @@ impl Members {
         members.clock = ClockState::load(reader)?;
         members.cluster = ClusterRecord::load(reader)?;
         Placement { slots: members.slots, pins: members.pins } = Placement::load(reader)?;
+        members.consistency = Consistency::load(reader)?;
         members.split = Split::load(reader)?;
         members.shards = ShardRecords::load(reader)?;
         members.metadata = Metadata::load(reader, members.slots)?;
@@ -161,6 +165,9 @@ impl Members {
         if level > self.limits.level {
             if self.next_level() != Some((level, Vec::new())) {
                 return Outcome::Refused(Refusal::Level);
+            }
+            if self.mismatch().is_some() {
+                return Outcome::Refused(Refusal::Diverged);
             }
             self.limits.level = level;
         }

@@ -12,7 +12,8 @@ use crate::{
     codec::Encoding,
     data::{overlay::Overlay, reaper, slots::Placement, subscriptions::SubscribingServers},
     store::layout::{
-        APPLIED_KEY, FORMER_MEMBERS, IMPORT, LATEST_CALLS, MEMBER, SETTING, SHARD, SLOTS, SPLIT, SYSTEM,
+        APPLIED_KEY, CONSISTENCY, FORMER_MEMBERS, IMPORT, LATEST_CALLS, MEMBER, SETTING, SHARD, SLOTS, SPLIT,
+        SYSTEM,
     },
 };
 
@@ -133,7 +134,7 @@ pub fn members_after(
     entries: &[Entry],
 ) -> Result<(ConfState, Arc<Members>), StoreError> {
     let mut records = Vec::new();
-    for kind in [FORMER_MEMBERS, MEMBER, SETTING, IMPORT, SLOTS, SPLIT, SHARD, LATEST_CALLS] {
+    for kind in [FORMER_MEMBERS, MEMBER, SETTING, IMPORT, SLOTS, SPLIT, SHARD, LATEST_CALLS, CONSISTENCY] {
         state.scan(&[SYSTEM, kind], &[SYSTEM, kind + 1], &mut |key, record| {
             records.push((key, record));
             true

@@ -10,7 +10,7 @@ pub use self::payload::{Proposals, ProposalsBuilder, Proposer};
 use crate::{
     Addresses, ArchiveRecord, ClockState, ClusterId, ClusterTime, Command, ConfState, Credentials, Database,
     DecodeError, DirectoryId, FeatureLevel, Guard, Index, Levels, MemberPurpose, MetadataVersion, NodeId,
-    Reply, Seq, SessionId, Shard, SplitRefusal, SplitStep, Term,
+    Reply, Seq, SessionId, Shard, SplitRefusal, SplitStep, Term, consistency,
     exec::acl::{UserChange, UserId},
 };
 
@@ -246,6 +246,8 @@ pub enum Change {
     },
     /// Records that a restored shard has caught up on all acknowledged metadata changes.
     Rejoin,
+    /// Advances the members' [consistency] check. Needs feature level 2.
+    Check(consistency::Step),
 }
 
 impl Change {
@@ -341,6 +343,9 @@ pub enum Refusal {
     /// The feature level isn't the next one, or some member doesn't support it.
     #[error("the feature level can only be raised by one, and only if all members support it")]
     Level,
+    /// The feature level can't be raised during a [mismatch](crate::Members::mismatch).
+    #[error("the replicas have diverged")]
+    Diverged,
     /// The removal would leave no member to serve the shard.
     #[error("this is the last member")]
     LastMember,

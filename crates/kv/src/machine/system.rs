@@ -194,6 +194,7 @@ pub(crate) fn change(
         Change::RecordShard(shard) => Arc::make_mut(members).record_shard(shard, state),
         Change::Adopt { version, copy } => metadata::adopt(*version, copy, members, users, state)?,
         Change::Rejoin => Arc::make_mut(members).rejoin(state)?,
+        Change::Check(step) => Arc::make_mut(members).check(step, &applied.conf_state, state),
     })
 }
 

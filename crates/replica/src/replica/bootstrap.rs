@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use pontoon_kv::{Change, FeatureLevel, NodeId, Proposal, Proposals};
+use pontoon_kv::{Change, FeatureLevel, Limits, NodeId, Proposal, Proposals};
 use raft::eraftpb;
 
 use super::Replica;
@@ -74,6 +74,14 @@ impl Replica {
         self.announce();
         for level in self.members.limits.level.next().0..=self.config.levels.highest.0 {
             self.requests.propose_change(Change::RaiseLevel { level: FeatureLevel(level) });
+        }
+        // The initialization itself runs at level 1, which refuses the settings of later levels.
+        let at_newest = |limits| Limits { level: self.config.levels.highest, ..limits }.settings();
+        let (initial, defaults) = (self.config.limits.settings(), at_newest(Limits::DEFAULT));
+        let mut settings = at_newest(self.config.limits);
+        settings.retain(|setting| !initial.contains(setting) && !defaults.contains(setting));
+        if !settings.is_empty() {
+            self.requests.propose_change(Change::Set { settings });
         }
     }
 }

@@ -150,6 +150,7 @@ impl Replica {
             return;
         }
         self.announce();
+        self.check_consistency();
         if self.leads() {
             self.membership_changes.is_due = true;
             self.membership_changes.checked_at = self.now;

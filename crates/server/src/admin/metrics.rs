@@ -290,6 +290,17 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
         "Keys found to have a corrupt value. The server log lists them.",
         service.core.corrupt_keys().count(),
     );
+    let check = crate::diagnosis::status::consistency(&service.core);
+    exposition.gauges(
+        "pontoon_diverged_members",
+        "Members whose data differs from a quorum's. Absent while the consistency check is off.",
+        check.as_ref().map(|check| (Vec::new(), check.diverged.len())),
+    );
+    exposition.gauges(
+        "pontoon_consistency_pass_age_seconds",
+        "Time since the consistency check last completed a pass. Absent before the first one.",
+        check.and_then(|check| Some((Vec::new(), check.pass_age_s?))),
+    );
     exposition.gauge("pontoon_log_bytes", "Size of the Raft log.", status.replica.log_bytes);
     exposition.gauge("pontoon_state_bytes", "Size of the data on disk.", status.state_bytes);
     if let Some(bytes) = pontoon_os::disk_written_bytes() {

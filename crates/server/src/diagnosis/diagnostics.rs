@@ -121,7 +121,7 @@ impl Diagnostics {
         let health = self.health().await;
         let (server, frames, members) =
             (self.settings.node.0, self.history.frames(), status::members(&self.core));
-        let archive = self.archive.state();
+        let (archive, consistency) = (self.archive.state(), status::consistency(&self.core));
         let case = Case {
             own: server,
             now: Instant::now(),
@@ -132,11 +132,12 @@ impl Diagnostics {
             indexes: &self.core.status().indexes,
             backup_age_s: self.backup_age_s(),
             archive: archive.as_ref(),
+            consistency: consistency.as_ref(),
         };
         let problems = case.examine();
         let seconds = frames.first().map_or(0, |first| first.at.elapsed().as_secs());
         let cluster_id = self.core.members().cluster.id.map(|id| id.to_string());
-        Diagnosis { cluster_id, server, seconds, health, members, problems }
+        Diagnosis { cluster_id, server, seconds, health, members, consistency, problems }
     }
 
     /// Time since the last backup by the cluster's clock, or `None` if there was none.

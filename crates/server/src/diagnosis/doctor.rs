@@ -8,6 +8,7 @@
 
 mod archive;
 mod databases;
+mod divergence;
 mod leadership;
 mod limits;
 mod verdict;
@@ -17,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_admin::{Cause, DatabaseStatus, Fault, Health, Member, Part, Problem};
+use pontoon_admin::{Cause, Consistency, DatabaseStatus, Fault, Health, Member, Part, Problem};
 
 pub(crate) use self::archive::ArchiveState;
 use super::{
@@ -57,6 +58,7 @@ pub(crate) struct Case<'a> {
     /// `None`: the cluster has never had a backup.
     pub(crate) backup_age_s: Option<u64>,
     pub(crate) archive: Option<&'a ArchiveState>,
+    pub(crate) consistency: Option<&'a Consistency>,
 }
 
 impl Case<'_> {
@@ -67,6 +69,7 @@ impl Case<'_> {
             None => leadership::no_leader(self),
         };
         found.extend(self.archive.into_iter().flat_map(ArchiveState::problems));
+        found.extend(divergence::problem(self));
         found.extend(databases::problems(self));
         if let Some(latest) = self.frames.last() {
             found.extend(of_cluster(self, latest));

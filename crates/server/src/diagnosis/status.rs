@@ -1,9 +1,10 @@
 //! Describes this server and the members in the types of the admin API.
 
 use pontoon_admin::{
-    CrossSlot, DatabaseStatus, Eviction, Member, MemberRole, Role, ServerStatus, Split, SplitPhase, Upgrade,
+    Consistency, CrossSlot, DatabaseStatus, Eviction, Member, MemberRole, Role, ServerStatus, Split,
+    SplitPhase, Upgrade,
 };
-use pontoon_kv::{ClusterMode, ConfState, Database, EvictionPolicy, MemberPurpose, NodeId};
+use pontoon_kv::{ClusterMode, ConfState, Database, EvictionPolicy, FeatureLevel, MemberPurpose, NodeId};
 
 use crate::{core::CoreHandle, settings::Settings};
 
@@ -39,6 +40,7 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         sessions: status.sessions,
         waiting: replica.waiting,
         corrupt_keys: core.corrupt_keys().count() as u64,
+        consistency: consistency(core),
         clock_ahead_ms: replica.clock_ahead_ms,
         binary_version: settings.build.version.to_string(),
         feature_level: records.limits.level.0,
@@ -108,6 +110,19 @@ pub(crate) fn databases(core: &CoreHandle) -> Vec<DatabaseStatus> {
         .map(describe)
         .filter(|database| database.keys > 0 || database.bytes_max.is_some() || database.evicted_keys > 0)
         .collect()
+}
+
+/// The findings of the consistency check, or `None` if it isn't running.
+pub(crate) fn consistency(core: &CoreHandle) -> Option<Consistency> {
+    let (records, now) = (core.members(), core.read_context().now);
+    let (pass, is_member) =
+        (records.consistency.last_pass.as_ref(), |node: &NodeId| records.get(*node).is_some());
+    (records.limits.level >= FeatureLevel::SEARCH && records.limits.check_rate > 0).then(|| Consistency {
+        pass_age_s: pass.map(|pass| now.0.saturating_sub(pass.ended.0) / 1000),
+        absent: ids(pass.iter().flat_map(|pass| &pass.absent).filter(|node| is_member(node))),
+        diverged: records.mismatch().map(|mismatch| ids(&mismatch.suspects)).unwrap_or_default(),
+        quarantined: records.consistency.quarantined.filter(is_member).map(|node| node.0),
+    })
 }
 
 pub(crate) fn split(core: &CoreHandle) -> Option<Split> {

@@ -6,10 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crossbeam_channel::{Receiver, bounded, unbounded};
-use pontoon_kv::Machine;
+use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+use pontoon_kv::{Machine, consistency::Range};
 use pontoon_replica::{Config, Input, Replica};
-use pontoon_storage::{DirectoryWatch, Log, StateStore};
+use pontoon_storage::{
+    DirectoryWatch, Log, StateStore,
+    state::{StateHandle, View},
+};
 use tokio::sync::Notify;
 
 use super::recovery::Recovered;
@@ -19,8 +22,8 @@ use crate::{
     peer::{self, Peers},
     settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
-        Applier, ApplyWatch, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout, Disks, Fatal, LogFaults,
-        LogReader, LogWriter, LongReadWorker, PinnedViews, Prefetcher, QueuedBytes, QuotaWatch,
+        Applier, ApplyWatch, Checker, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout, Disks, Fatal,
+        LogFaults, LogReader, LogWriter, LongReadWorker, PinnedViews, Prefetcher, QueuedBytes, QuotaWatch,
         ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots,
         threads::{Spawner, Threads},
     },
@@ -87,6 +90,19 @@ impl CoreBuilder {
         Ok(threads)
     }
 
+    fn start_checker(
+        &self,
+        spawner: &Spawner,
+        settings: &Settings,
+        state: StateHandle,
+    ) -> io::Result<Sender<Range<View>>> {
+        let ((sender, ranges), fatal) = (bounded(1), self.fatal.clone());
+        let version = settings.build.version.to_string();
+        let checker = Checker { node: settings.node, version, ranges, state, core: self.handle.clone() };
+        spawner.spawn("pontoon-check", move || checker.run().unwrap_or_else(|error| fatal.report(error)))?;
+        Ok(sender)
+    }
+
     fn start_disk_threads(
         &self,
         spawner: &Spawner,
@@ -112,6 +128,8 @@ impl CoreBuilder {
         let applier = Applier {
             machine,
             group: GROUP,
+            node: settings.node,
+            ranges: self.start_checker(spawner, settings, state.clone())?,
             state: state.clone(),
             queued_entries: queued_entries.clone(),
             queued_outcomes: queued_outcomes.clone(),

@@ -6,16 +6,21 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crossbeam_channel::Sender;
 use pontoon_kv::{
     Audit, BATCH_BYTES_MAX, Entry, GroupId, Limits, Machine, Members, NodeId, Outcome, SessionId, Store,
     StoreError, WaitKey,
+    consistency::Range,
     snapshot::{Header, SnapshotWriter},
 };
 use pontoon_replica::{Input, SnapshotMeta};
-use pontoon_storage::{StateStore, state::StateHandle};
+use pontoon_storage::{
+    StateStore,
+    state::{StateHandle, View},
+};
 
 use super::{
-    ApplyWatch, PinnedViews, Prefetcher, QueuedBytes, QuotaWatch, StagedSnapshots, Worker,
+    ApplyWatch, PinnedViews, Prefetcher, QUARANTINED, QueuedBytes, QuotaWatch, StagedSnapshots, Worker,
     apply_watch::LONG_WRITE_MIN,
 };
 use crate::{
@@ -49,6 +54,9 @@ pub(crate) enum ApplyJob {
 pub(crate) struct Applier {
     pub(crate) machine: Machine<StateStore>,
     pub(crate) group: GroupId,
+    pub(crate) node: NodeId,
+    /// The queue of the [`Checker`](super::Checker).
+    pub(crate) ranges: Sender<Range<View>>,
     pub(crate) state: StateHandle,
     /// Counts the bytes of committed entries that aren't applied yet.
     pub(crate) queued_entries: Arc<QueuedBytes>,
@@ -106,6 +114,7 @@ impl Applier {
             self.pacer.wait(self.core.memory(), self.machine.limits());
             let members = self.machine.members().clone();
             let outcomes = self.apply_batch(left, own_session)?;
+            self.check_consistency(&members)?;
             self.machine.audits().iter().for_each(log_audit);
             for (name, database) in self.machine.cross_slot_writes() {
                 self.core.metrics().cross_slot.add(name, *database);
@@ -184,6 +193,40 @@ impl Applier {
         }
     }
 
+    /// Takes this server's part in the consistency check. Fails if the server is quarantined.
+    fn check_consistency(&self, before: &Arc<Members>) -> Result<(), StoreError> {
+        let members = self.machine.members();
+        if Arc::ptr_eq(before, members) {
+            return Ok(());
+        }
+        if let Some(range) = self.machine.range_to_hash() {
+            // If the checker is still busy with earlier rounds, this server misses one.
+            let _ = self.ranges.try_send(range);
+        }
+        if let Some(mismatch) = members.mismatch()
+            && before.mismatch().is_none_or(|known| known.suspects != mismatch.suspects)
+        {
+            let suspects: Vec<u64> = mismatch.suspects.iter().map(|node| node.0).collect();
+            let entry = mismatch.index.0;
+            tracing::error!(
+                ?suspects,
+                entry,
+                "the replicas have diverged: see docs/operations/divergence.md"
+            );
+        }
+        if members.consistency.quarantined != Some(self.node) {
+            return Ok(());
+        }
+        // A restart finds the verdict in the state. If the flush hangs, it finds it in the log.
+        self.core.blocking_submit(Input::Stop);
+        self.state.request_flush();
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while self.state.durable() < self.machine.applied().index && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Err(StoreError::Failed(QUARANTINED.into()))
+    }
+
     /// Sends the member records to the core if they have changed since `before`. Call this before
     /// sending [`Event::Applied`] for the entry that changed them.
     fn report_members(&self, before: &Arc<Members>) {
@@ -235,6 +278,7 @@ impl Applier {
         let store = self.state.disk().run(|| self.machine.store_mut().install(staged))?;
         let members = self.machine.members().clone();
         self.machine.replace(store)?;
+        self.check_consistency(&members)?;
         self.core.publish_read_context(self.machine.read_context());
         self.core.publish_users(self.machine.users());
         self.report_members(&members);

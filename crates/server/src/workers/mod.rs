@@ -13,7 +13,7 @@
 //! - `log_thread`, `apply_thread` and `reads` wait for disks. `worker` is the loop that they share.
 //!   `prefetcher` lets them wait for many records at once.
 //! - `disk_probe`, `disk_space` and `disk_timeout` watch the disks. `apply_watch` tells a long
-//!   write from a disk that hangs.
+//!   write from a disk that hangs. `checker` looks for diverged data and corrupt files.
 //!
 //! The core loop never waits for a disk or a socket. An iteration takes all events that have
 //! arrived (up to a limit) before it asks the replica for outputs. And a leader appends nothing
@@ -23,6 +23,7 @@
 mod apply_thread;
 mod apply_watch;
 mod backups;
+mod checker;
 mod core_loop;
 mod counted_source;
 mod disk_probe;
@@ -44,6 +45,7 @@ pub(crate) use self::{
     apply_thread::{Applier, ApplyJob},
     apply_watch::ApplyWatch,
     backups::pin_for_backups,
+    checker::{Checker, QUARANTINED},
     core_loop::{Core, DiskThreads},
     disk_probe::{DiskDelay, DiskProbe},
     disk_space::SpaceWatch,

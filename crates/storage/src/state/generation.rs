@@ -160,6 +160,13 @@ impl Generation {
         self.sizes.tree_bytes() + self.sizes.blob_bytes()
     }
 
+    /// Lists the table files of both trees, each with the XXH3-128 of its contents.
+    pub(super) fn table_files(&self) -> Vec<(PathBuf, u128)> {
+        let versions = [&self.tree, &self.blobs.tree].map(AbstractTree::current_version);
+        let tables = versions.iter().flat_map(|version| version.iter_tables());
+        tables.map(|table| (table.path.to_path_buf(), table.checksum().into_u128())).collect()
+    }
+
     /// Writes a batch. `None` removes a key. Only one thread may write.
     pub(super) fn write(&self, index: Index, batch: WriteBatch) -> Result<(), StoreError> {
         self.wait_while_stalled()?;

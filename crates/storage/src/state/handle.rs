@@ -6,7 +6,7 @@ use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
 use pontoon_kv::{Index, LongString};
 
-use super::{Shared, Stage, StageError, StallWatch, View, generation::Generation};
+use super::{Scrub, Shared, Stage, StageError, StallWatch, View, generation::Generation};
 use crate::DiskWatch;
 
 /// A handle on a group's state, for any thread. Cloning is cheap. The directory stays locked as
@@ -62,6 +62,11 @@ impl StateHandle {
     /// Returns a view of the state after the last whole batch.
     pub fn view(&self) -> View {
         View::new(self.generation())
+    }
+
+    /// Begins to verify the checksums of the current table files.
+    pub fn scrub(&self) -> Scrub {
+        Scrub::new(self.generation().table_files())
     }
 
     /// Starts to receive a snapshot of the state after log entry `index`. The current state stays

@@ -2,7 +2,7 @@
 //! log keep their order, and so do state changes.
 
 use pontoon_kv::{
-    Command, Entry, Index, MemStore, NodeId,
+    Change, Command, Entry, Index, MemStore, NodeId,
     mutants::{self, Mutant, planted},
 };
 use pontoon_replica::{Answer, Input, LogRead, Output, Persist, Read, SnapshotMeta, Ticket};
@@ -239,6 +239,27 @@ impl World {
         self.set_members(server, members);
         self.history.on_clock(shard, clock.0);
         self.input(server, Input::Applied { index, outcomes, next_work, slow_steps });
+        self.check_consistency(server);
+    }
+
+    /// Hashes a key range if a round has begun. No run plants a difference that only the servers
+    /// can see, so any mismatch is a bug or a false alarm.
+    fn check_consistency(&mut self, server: Server) {
+        if !self.is_up(server) {
+            return;
+        }
+        let machine = &self.nodes[server].running().machine;
+        if let Some(mismatch) = machine.members().mismatch() {
+            return self.record(Err(Violation::new("replicas have equal digests", format!("{mismatch:?}"))));
+        }
+        let Some(range) = machine.range_to_hash() else { return };
+        let report = match range.report(self.node_id(server), "") {
+            Ok(report) => Input::Propose(Change::Check(report)),
+            Err(error) => return self.fail_stop(server, &error.to_string()),
+        };
+        self.counts.add("ranges hashed", 1);
+        let delay = self.scheduling_delay(server) + self.gray_faults.state_delay_us(server);
+        self.schedule_in_process(server, delay, ProcessEvent::Input(Box::new(report)));
     }
 
     /// Executes reads at once, as if their records were in memory, or leaves them to the reader

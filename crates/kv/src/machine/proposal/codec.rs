@@ -176,6 +176,10 @@ impl Encoding for Change {
                 report.write(out);
             }
             Change::ForgetArchive => out.push(33),
+            Change::Check(step) => {
+                out.push(48);
+                step.write(out);
+            }
         }
     }
 
@@ -212,6 +216,7 @@ impl Encoding for Change {
                 database: read_database(from)?,
                 slot: if from.bool("is pinned")? { Some(Slot::read(from)?) } else { None },
             },
+            48 => Change::Check(Encoding::read(from)?),
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }

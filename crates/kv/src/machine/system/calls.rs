@@ -57,6 +57,7 @@ fn can_undo_others(change: &Change) -> bool {
         | Change::RaiseLevel { .. }
         | Change::Split(_)
         | Change::Adopt { .. }
+        | Change::Check(_)
         | Change::Rejoin => false,
         // The next report corrects these.
         Change::Announce { .. }

@@ -66,6 +66,7 @@ pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         "shards": shards(service),
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
         "events": events.collect::<Json>(),
+        "consistency": crate::diagnosis::status::consistency(&service.core),
         "backup_age_s": service.diagnostics.backup_age_s(),
         "archive_lag_s": service.diagnostics.archive.state().map(|archive| archive.lag.as_secs()),
         "feature_level": service.core.limits().level.0,

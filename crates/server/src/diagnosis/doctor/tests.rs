@@ -23,6 +23,7 @@ fn case<'a>(health: &'a Health, members: &'a [Member], frames: &'a [Arc<Frame>])
         indexes: &[],
         backup_age_s: None,
         archive: None,
+        consistency: None,
     }
 }
 

@@ -17,7 +17,7 @@ export function clusterPage({ session, overview, cluster, errors }) {
   return [
     h("div", h("h1", `Cluster ${session.cluster}`), importNotice(cluster), splitNotice({ overview })),
     h("div", shardTable({ session, overview })),
-    h("div", overview ? [members(overview, session), databases(overview), indexes(overview), backup(overview, ownAddress({ session, overview }))]
+    h("div", overview ? [members(overview, session), databases(overview), indexes(overview), consistency(overview.consistency), backup(overview, ownAddress({ session, overview }))]
       : errors.overview && section("Members", null, empty(errors.overview.message))),
     cluster && [settings(cluster.settings), users(cluster.users)],
   ];
@@ -58,6 +58,13 @@ function indexes({ indexes }) {
   const columns = [["Index", "data"], ["Database", "medium"], ["State"], ["Documents", "number"], ["Failures", "number.medium"], ["Size", "number.wide"]];
   return indexes.length ? section("Search indexes", ["inspect one with ", h("code", "FT.INFO NAME")], table(columns, indexes.map(row))) : null;
 }
+
+const consistency = (check) =>
+  section("Consistency check", null, h("p", !check ? "The check is off, or needs pontoon upgrade." : [
+    check.diverged.length ? `Servers with diverged data: ${check.diverged.join(", ")}. ` : "",
+    check.pass_age_s === null ? "The first pass isn't complete yet." : `The last complete pass ended ${span(check.pass_age_s)} ago.`,
+    check.absent.length ? ` Servers that missed a part of it: ${check.absent.join(", ")}.` : "",
+  ].join("")));
 
 const backup = ({ backup_age_s, archive_lag_s }, address) =>
   section("Backup", null, h("div.backup",
