@@ -198,6 +198,7 @@ impl Problem {
                     | DiskFull
                     | LogStalled
                     | StateStalled
+                    | RunawayWrite
                     | Behind
                     | UnprovenLinks
                     | Changing

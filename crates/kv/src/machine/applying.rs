@@ -107,7 +107,7 @@ impl ApplyCursor {
             return Some(format!("log entry {index}, outside of any request"));
         };
         Some(format!(
-            "log entry {index}, at {}. If all servers crash there, follow \
+            "log entry {index}, at {}. If all servers crash or hang there, follow \
              docs/operations/request-stops-servers.md, with --skip {}",
             describe(proposal),
             ProposalId { index, position }

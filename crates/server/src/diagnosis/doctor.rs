@@ -74,6 +74,7 @@ impl Case<'_> {
         if let Some(latest) = self.frames.last() {
             found.extend(of_cluster(self, latest));
             found.extend(limits::refusals(self));
+            found.extend(latest.members.keys().filter_map(|server| limits::runaway_write(self, *server)));
             for &server in latest.members.keys() {
                 found.extend(Patient { case: self, server, latest }.examine());
             }

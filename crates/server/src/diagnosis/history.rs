@@ -48,6 +48,9 @@ pub(crate) struct Sample {
     pub(crate) late_us: u64,
     /// Age of the oldest committed entry that isn't applied.
     pub(crate) apply_wait_us: u64,
+    /// Whether the current write is far beyond its time or memory budget.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_runaway_write: bool,
     /// The state store's background work that writes are waiting for, as a phrase for people.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stalled_by: Option<String>,

@@ -113,6 +113,7 @@ impl Sampler {
             fsync_us_max: new.fsyncs.percentile_us(100.0).max(hanging_us.unwrap_or(0)),
             late_us: new.ticks.sum_us / new.ticks.count().max(1),
             apply_wait_us: unapplied_since.map_or(0, |since| micros(since.elapsed())),
+            has_runaway_write: status.has_runaway_write,
             stalled_by: self.stalls.current().map(|stall| stall.to_string()),
             disk_reads: per_second(new.disk_reads),
             state_bytes: status.state_bytes,

@@ -61,6 +61,8 @@ pub struct Status {
     pub write_steps: u64,
     /// Memory used by the apply thread's Lua interpreter, in bytes.
     pub interpreter_bytes: usize,
+    /// Whether the current write is far beyond its time or memory budget.
+    pub has_runaway_write: bool,
     /// Whether clients can connect.
     pub accepts_clients: bool,
     /// Whether the server will stop soon. Until then, it works as usual.

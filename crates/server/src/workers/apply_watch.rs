@@ -7,7 +7,8 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pontoon_kv::{ApplyCursor, Index};
+use pontoon_kv::{ApplyCursor, Index, Limits};
+use pontoon_os::ThreadClock;
 use pontoon_replica::LONG_WRITE_MS_MIN;
 use pontoon_storage::DiskWatch;
 
@@ -16,6 +17,16 @@ pub(super) const LONG_WRITE_MIN: Duration = Duration::from_millis(LONG_WRITE_MS_
 
 /// A batch is logged once it has run this long, in case the process is killed before it finishes.
 const LOG_AFTER: Duration = Duration::from_secs(2);
+
+/// Younger batches aren't measured, because that takes system calls.
+const MEASURE_AFTER: Duration = Duration::from_millis(25);
+
+/// A write is a runaway after this much CPU time per step of its budget, which is twice the time of
+/// the slowest steps, plus [`RUNAWAY_TIME_MIN`] for the rest of its batch.
+const RUNAWAY_TIME_PER_STEP: Duration = Duration::from_micros(4);
+const RUNAWAY_TIME_MIN: Duration = Duration::from_secs(4);
+/// Growth that the rest of a batch and the other threads can explain.
+const OTHER_BYTES: u64 = 128 << 20;
 
 /// The apply thread's current batch of entries, if it has one.
 pub(crate) struct ApplyWatch {
@@ -29,7 +40,35 @@ struct Batch {
     cursor: Arc<ApplyCursor>,
     first: Index,
     started: Instant,
-    is_logged: bool,
+    clock: Option<ThreadClock>,
+    /// The thread's CPU time and the process's resident bytes at the first measurement.
+    baseline: Option<(Duration, u64)>,
+    /// The highest cost that has been logged.
+    cost: Cost,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Cost {
+    Ordinary,
+    /// Within the budget, but worth a log line in case the process is killed.
+    High,
+    /// Far beyond the budget, which means that Pontoon has a bug.
+    Runaway,
+}
+
+impl Cost {
+    fn of(elapsed: Duration, cpu_time: Duration, grown_bytes: u64, limits: &Limits) -> Cost {
+        let grown_bytes = grown_bytes.saturating_sub(OTHER_BYTES);
+        if cpu_time > RUNAWAY_TIME_MIN + RUNAWAY_TIME_PER_STEP * limits.write_steps_max
+            || grown_bytes > 2 * limits.write_memory_max
+        {
+            Cost::Runaway
+        } else if elapsed >= LOG_AFTER || grown_bytes > limits.write_memory_max / 2 {
+            Cost::High
+        } else {
+            Cost::Ordinary
+        }
+    }
 }
 
 impl ApplyWatch {
@@ -40,10 +79,12 @@ impl ApplyWatch {
     /// Applies the batch that starts with the entry `first`, as one operation on the state disk.
     pub(super) fn run<T>(&self, first: Index, apply: impl FnOnce() -> T) -> T {
         let (thread, cursor) = (thread::current().id(), ApplyCursor::current());
-        *self.batch.lock() = Some(Batch { thread, cursor, first, started: Instant::now(), is_logged: false });
+        let (started, clock) = (Instant::now(), ThreadClock::current());
+        *self.batch.lock() =
+            Some(Batch { thread, cursor, first, started, clock, baseline: None, cost: Cost::Ordinary });
         let outcome = self.disk.run(apply);
         let batch = self.batch.lock().take();
-        if let Some(Batch { is_logged: true, started, .. }) = batch {
+        if let Some(Batch { cost: Cost::High | Cost::Runaway, started, .. }) = batch {
             tracing::info!(ms = started.elapsed().as_millis() as u64, "finished applying the slow entry");
         }
         outcome
@@ -58,15 +99,31 @@ impl ApplyWatch {
         })
     }
 
-    /// Logs the current entry once, if its batch is taking long.
-    pub(super) fn log_if_slow(&self) {
-        match &mut *self.batch.lock() {
-            Some(batch) if !batch.is_logged && batch.started.elapsed() >= LOG_AFTER => batch.is_logged = true,
-            _ => return,
+    /// Logs the current request when its cost becomes high, and again when it becomes a runaway.
+    /// Returns whether it is one.
+    pub(super) fn inspect(&self, limits: &Limits) -> bool {
+        let mut current = self.batch.lock();
+        let Some(batch) = current.as_mut().filter(|batch| batch.started.elapsed() >= MEASURE_AFTER) else {
+            return false;
+        };
+        let elapsed = batch.started.elapsed();
+        let cpu_time = batch.clock.and_then(ThreadClock::read).unwrap_or(elapsed);
+        let resident_bytes = pontoon_os::resident_bytes().unwrap_or(0);
+        let (cpu_before, bytes_before) = *batch.baseline.get_or_insert((cpu_time, resident_bytes));
+        let grown_bytes = resident_bytes.saturating_sub(bytes_before);
+        let cost =
+            Cost::of(elapsed, cpu_time.saturating_sub(cpu_before), grown_bytes, limits).max(batch.cost);
+        let has_risen = std::mem::replace(&mut batch.cost, cost) < cost;
+        drop(current);
+        if has_risen && let Some(entry) = self.describe() {
+            let (ms, grown_mib) = (elapsed.as_millis() as u64, grown_bytes >> 20);
+            if cost == Cost::Runaway {
+                tracing::error!(ms, grown_mib, "a runaway write is far beyond its budget in {entry}");
+            } else {
+                tracing::warn!(ms, grown_mib, "still applying {entry}");
+            }
         }
-        if let Some(entry) = self.describe() {
-            tracing::warn!("still applying {entry}");
-        }
+        cost == Cost::Runaway
     }
 
     /// Names the entry that is being applied, in the form of [`ApplyCursor::describe`].
@@ -74,5 +131,20 @@ impl ApplyWatch {
         let Batch { cursor, first, .. } = self.batch.lock().clone()?;
         let whole_batch = || format!("the batch that starts at log entry {first}, outside of any request");
         Some(cursor.describe().unwrap_or_else(whole_batch))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_cpu_time_or_memory_makes_a_write_a_runaway() {
+        let cost = |elapsed_s, cpu_s, mib: u64| {
+            Cost::of(Duration::from_secs(elapsed_s), Duration::from_secs(cpu_s), mib << 20, &Limits::DEFAULT)
+        };
+        assert_eq!(cost(1, 1, 100), Cost::Ordinary);
+        assert_eq!([cost(600, 8, 0), cost(0, 0, 768)], [Cost::High; 2]);
+        assert_eq!([cost(30, 30, 0), cost(1, 1, 1200)], [Cost::Runaway; 2]);
     }
 }

@@ -225,7 +225,8 @@ impl Core {
         if self.next_tick <= now {
             self.handle.metrics().core_late.record(now - self.next_tick);
             self.handle.metrics().trace.on_tick(self.next_tick, now);
-            self.disk_threads.apply_watch.log_if_slow();
+            let is_runaway = self.disk_threads.apply_watch.inspect(&self.handle.limits());
+            self.handle.update_status(|status| status.has_runaway_write = is_runaway);
             if self.disk_threads.apply_watch.is_in_long_write() {
                 self.replica.step(Input::LongWrite);
             }

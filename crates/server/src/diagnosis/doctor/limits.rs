@@ -50,6 +50,19 @@ pub(super) fn refusals(case: &Case) -> Option<Problem> {
     Some(if age < PAST_AFTER { problem } else { last_seen(problem, age) })
 }
 
+/// Reports a server whose current write has escaped its budget, so that waiting may not help.
+pub(super) fn runaway_write(case: &Case, server: u64) -> Option<Problem> {
+    let sample = case.frames.iter().rfind(|frame| frame.at <= case.now)?.get(server)?;
+    sample.has_runaway_write.then(|| {
+        let sentence = format!(
+            "Server {server} is executing a write that is far beyond its budget, and may never finish. Its log \
+             names the request: follow docs/operations/request-stops-servers.md."
+        );
+        let command = sample.platform.search_command(&sample.address, "runaway");
+        Problem::new(Cause::RunawayWrite, sentence, command).of(server)
+    })
+}
+
 fn count(case: &Case, limit: Limit) -> Option<Refusals> {
     let mut newest_first = case.frames.iter().rev().flat_map(|frame| frame.samples());
     let value = newest_first.find_map(|sample| sample.limits.get(limit.name()))?.value;

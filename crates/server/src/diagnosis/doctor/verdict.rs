@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use pontoon_admin::{Cause, Fault, Health, Link, Part, Problem, Slowness, StandbyHealth, Verdict};
 
-use super::{Case, STREAK, databases, last_seen, span};
+use super::{Case, STREAK, databases, last_seen, limits, span};
 use crate::diagnosis::health::{blocks_restarts, standby_warning};
 
 /// Arguments of the command that shows when the cluster has recovered.
@@ -87,6 +87,14 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
         return Problem::new(Cause::Replaced, sentence, case.pontoon(WAIT)).of(server);
     }
     match fault {
+        Fault::LongWrite | Fault::StateStalled if let Some(runaway) = limits::runaway_write(case, server) => {
+            runaway
+        }
+        Fault::Silent if case.consistency.is_some_and(|check| check.quarantined == Some(server)) => problem(
+            Cause::Silent,
+            "was stopped because its data has diverged: replace it",
+            &case.log_command(server),
+        ),
         Fault::Silent => {
             let text = "is unreachable from all other servers: start it, check its network, or replace it";
             problem(Cause::Silent, text, case.platform(server).status_command())
