@@ -69,9 +69,11 @@ pub(super) struct PinnedView<R> {
 impl<R: Reader> SnapshotSource for PinnedView<R> {
     fn next_block(&mut self) -> Result<Option<Bytes>, String> {
         self.snapshot.next_block().map_err(|error| {
-            // The state is corrupt, so this server must stop. Otherwise it would repeat this
-            // transfer forever, and the follower would never catch up.
-            self.fatal.report(&error);
+            // A server with a corrupt state must stop. Otherwise it would repeat this transfer
+            // forever, and the follower would never catch up. An oversized key is on every server.
+            if !matches!(error, pontoon_kv::StoreError::Unsupported(_)) {
+                self.fatal.report(&error);
+            }
             error.to_string()
         })
     }
