@@ -90,7 +90,8 @@ fn examine(shard: &Shard, args: &DoctorArgs) -> Result<(String, Diagnosis), Fail
         past => format!("no current problems. Earlier:\n{}", describe_problems(past)),
     };
     let import = AdminClient::of_shard(shard, IMPORT_TIMEOUT.min(args.call.timeout.0)).import_note();
-    Ok((shard.label(&format!("{text}{import}{health}\n")), diagnosis))
+    let check = diagnosis.consistency.as_ref().map(|check| format!("{check}\n")).unwrap_or_default();
+    Ok((shard.label(&format!("{text}{check}{import}{health}\n")), diagnosis))
 }
 
 pub fn slow(args: SlowArgs) -> Result<(), Failure> {
