@@ -14,6 +14,7 @@ import pytest
 
 from cgroup import MIB, Group
 from cluster import PEER, PORT, ROOT, SERVERS, Connection, encode, eventually, print_header, print_row, progress
+from crowd import Crowd
 
 PIPELINED_WRITES = 10
 # More than the state store's memory under the chart's limit.
@@ -175,3 +176,52 @@ def test_memory(new_cluster, groups, name):
     print_row(f"`{name}`", f"{executed} of {PIPELINED_WRITES}", f"{peak:,}", f"{take_peak(groups):,}")
     assert not any(group.kills() for group in groups), "a server ran out of memory"
     assert executed == PIPELINED_WRITES, "some writes failed, so the peaks may be too low"
+
+
+def broadcast(count, size):
+    def run(port, disrupt):
+        subscribers, publisher = Crowd(port, 1000), Connection(port)
+        subscribers.exchange(encode(["SUBSCRIBE", "news"]), b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n")
+        texts = [str(number).encode().ljust(size, b"x") for number in range(count)]
+        publisher.call("EVAL", "for _, text in ipairs(ARGV) do redis.call('PUBLISH', 'news', text) end", 0, *texts)
+        subscribers.exchange(b"", b"".join(encode(["message", "news", text]) for text in texts), disrupt)
+
+    return run
+
+
+def uploads(size):
+    def run(port, disrupt):
+        request = ["EVAL", "redis.call('INCR', 'uploads') return redis.call('SET', 'page', ARGV[1])", 0, b"x" * size]
+        Crowd(port, 400).exchange(encode(request), b"+OK\r\n", disrupt)
+        assert Connection(port).call("GETDEL", "uploads") == b"400"
+
+    return run
+
+
+# Each broadcast nearly fills the backlog, and would take over 7 GB if every subscriber had a copy.
+BURSTS = {
+    "large-messages": broadcast(3, 2_500_000),
+    "small-messages": broadcast(4000, 1800),
+    "small-uploads": uploads(200_000),
+    "large-uploads": uploads(1_000_000),
+}
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("route", ["direct", "proxy"])
+@pytest.mark.parametrize("name", BURSTS)
+def test_burst(new_cluster, groups, name, route):
+    """Kills the leader during a burst. Direct clients use a follower, and proxied ones have to move."""
+    cluster = new_cluster("--request-timeout", "1m")
+    for server, group in zip(SERVERS, groups):
+        cluster.start_initial_member(server, preexec_fn=group.enter)
+    cluster.run("wait")
+    leader = cluster.leader()
+    if route == "proxy":
+        cluster.start_proxy("--wait-for-majority")
+    BURSTS[name](cluster.port + (0 if route == "proxy" else leader % 3 + 1), lambda: cluster.stop(leader))
+    evictions = sum(int(cluster.info(server, "stats")["evicted_clients"]) for server in cluster.servers())
+    print_header("burst", "route", f"peak, of {chart_limit() // MIB:,} MiB")
+    print_row(f"`{name}`", route, f"{take_peak(groups):,}")
+    assert not any(group.kills() for group in groups), "a server ran out of memory"
+    assert evictions == 0

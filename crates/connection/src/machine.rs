@@ -28,6 +28,7 @@ use self::{
 };
 use crate::{
     Action, Progress, RequestTimer,
+    notify::Portion,
     pipeline::{InFlightLimit, Pipeline},
     protocol::{Cause, Notice},
     reply::{self, Outcome},
@@ -239,6 +240,11 @@ impl<S> ConnectionMachine<S> {
         self.phase.close(Close::Abrupt);
     }
 
+    /// Like [`close_abruptly`](Self::close_abruptly), but invites a proxy to retry.
+    pub fn evict(&mut self) {
+        self.phase.close(Close::Evicted);
+    }
+
     /// Returns how the driver must end the connection, if it must do so now.
     pub fn end(&self, host: &impl Host) -> Option<End> {
         match self.phase {
@@ -350,9 +356,16 @@ impl<S> ConnectionMachine<S> {
     }
 
     fn deliver_messages(&mut self, host: &mut impl Host) {
+        let portion = match self.running() {
+            Some(running) if !running.task.is_blocking => Portion::All,
+            // A proxy resumes the subscription on another server.
+            _ if self.is_closing() && !host.is_proxied() => Portion::All,
+            _ if host.output_bytes() == 0 => Portion::Batch,
+            _ => Portion::Nothing,
+        };
         if self.phase.sends_messages()
             && !self.awaits_answer()
-            && let Err(reason) = host.encode_messages(&self.waker)
+            && let Err(reason) = host.encode_messages(&self.waker, portion)
         {
             host.on_disconnect(reason);
             self.close_abruptly();

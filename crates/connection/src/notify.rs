@@ -21,7 +21,7 @@ pub use pontoon_kv::Topic;
 pub(crate) use self::{
     blocked_clients::BlockedClient,
     invalidations::Invalidation,
-    subscribers::{Delivery, MAILBOX_BYTES_MAX},
+    subscribers::Delivery,
     trackers::{Fingerprint, Id as TrackerId, Interest},
 };
 pub use self::{
@@ -29,6 +29,6 @@ pub use self::{
     invalidations::Mailbox,
     notifier::{Notifier, SWITCH_MASTER},
     reporter::Reporter,
-    subscribers::{Cursors, Feed, Subscribers, Subscription},
+    subscribers::{Cursors, Feed, Portion, Subscribers, Subscription},
     trackers::{Counts, Trackers},
 };

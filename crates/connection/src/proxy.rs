@@ -1,7 +1,7 @@
 //! The server side of a proxy connection, which attaches ids to writes and reports the connection's
 //! state. The messages are defined in [`crate::protocol`].
 
-use std::task::Waker;
+use std::{sync::Arc, task::Waker};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
@@ -10,13 +10,13 @@ use pontoon_kv::{
 };
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{
-    Protocol, Reply,
+    Protocol, Reply, Sink,
     cluster::{ShardId, SlotRange},
 };
 
 use crate::{
     Action, Progress, Task,
-    notify::{Subscription, Topic},
+    notify::{Delivery, Portion, Subscription, Topic},
     protocol::{Changes, Envelope, Notice, PADDING, Position, ReportedState, VERSION},
     pubsub::encode_deliveries,
     tracking::Tracking,
@@ -33,6 +33,26 @@ pub struct Proxied {
     latest: Option<(SessionId, Seq)>,
     /// The position in the latest [`Notice::Messages`].
     position: Position,
+}
+
+/// Encoded text in which long strings aren't copied.
+#[derive(Default)]
+struct Pieces {
+    list: Vec<Bytes>,
+    text: BytesMut,
+}
+
+impl Sink for Pieces {
+    fn text(&mut self) -> &mut BytesMut {
+        &mut self.text
+    }
+
+    fn string(&mut self, string: &Bytes) {
+        match string.len() {
+            ..2048 => self.text.extend_from_slice(string),
+            _ => self.list.extend([self.text.split().freeze(), string.clone()]),
+        }
+    }
 }
 
 impl Proxied {
@@ -82,28 +102,60 @@ impl Proxied {
         }
     }
 
-    /// Takes a subscriber's pending messages as a notice, or returns `None` if the proxy is up to
-    /// date. `waker` is called when more arrive. `output_bytes` is the amount of output that the
-    /// proxy hasn't read yet.
+    /// Encodes a portion of a subscriber's pending messages as a notice, unless the proxy is up to
+    /// date. `waker` is called when more arrive.
     ///
     /// # Errors
     ///
     /// Returns the reason to disconnect the client if it reads too slowly or has missed messages.
+    pub fn encode_messages(
+        &mut self,
+        subscription: &Subscription,
+        waker: &Waker,
+        protocol: Protocol,
+        portion: Portion,
+        output: &mut impl Sink,
+    ) -> Result<(), &'static str> {
+        if let Some(deliveries) = self.take(subscription, waker, portion)? {
+            let mut pieces = Pieces::default();
+            encode_deliveries(&deliveries, protocol, &mut pieces);
+            pieces.list.push(pieces.text.freeze());
+            Notice::encode_messages(self.position, &pieces.list, output);
+        }
+        Ok(())
+    }
+
+    /// Like [`Proxied::encode_messages`], but returns a notice with all pending messages.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Proxied::encode_messages`].
     pub fn messages(
         &mut self,
         subscription: &Subscription,
         waker: &Waker,
         protocol: Protocol,
-        output_bytes: usize,
     ) -> Result<Option<Notice>, &'static str> {
-        let (deliveries, position) = subscription.take_up_to(waker)?;
-        if subscription.is_empty() {
+        Ok(self.take(subscription, waker, Portion::All)?.map(|deliveries| {
+            let mut encoded = BytesMut::new();
+            encode_deliveries(&deliveries, protocol, &mut encoded);
+            Notice::Messages(self.position, encoded.freeze())
+        }))
+    }
+
+    /// Takes messages and advances the position. Returns `None` if there is no news for the proxy.
+    fn take(
+        &mut self,
+        subscription: &Subscription,
+        waker: &Waker,
+        portion: Portion,
+    ) -> Result<Option<Vec<Arc<Delivery>>>, &'static str> {
+        let (deliveries, Some(position)) = subscription.take_up_to(waker, portion)? else { return Ok(None) };
+        if subscription.is_empty() || portion == Portion::Nothing {
             return Ok(None);
         }
-        let mut encoded = BytesMut::new();
-        encode_deliveries(deliveries, subscription, protocol, &mut encoded, |own| output_bytes + own.len())?;
-        let is_new = std::mem::replace(&mut self.position, position) != position || !encoded.is_empty();
-        Ok(is_new.then(|| Notice::Messages(position, encoded.freeze())))
+        let is_new = std::mem::replace(&mut self.position, position) != position || !deliveries.is_empty();
+        Ok(is_new.then_some(deliveries))
     }
 
     /// Builds the connection's [`Notice::State`]. `requests` must restore the state that only the

@@ -3,7 +3,7 @@
 //! The server [reports](crate::notify::Reporter) a change before confirming it, so that any later
 //! `PUBLISH` returns the correct subscriber count.
 
-use std::{mem, task::Waker};
+use std::{mem, sync::Arc, task::Waker};
 
 use bytes::Bytes;
 use pontoon_kv::{Audience, Command};
@@ -12,7 +12,7 @@ use pontoon_resp::{Protocol, Reply, Sink, cluster::Slot};
 
 use crate::{
     Action, Progress, REQUEST_TIMEOUT_DEFAULT, Task, copies,
-    notify::{Delivery, MAILBOX_BYTES_MAX, Subscription, Topic},
+    notify::{Delivery, Portion, Subscription, Topic},
     protocol::Position,
     reply,
 };
@@ -162,21 +162,21 @@ fn confirmation(words: [&'static str; 3], name: Reply, topic: Topic, subscriptio
 }
 
 /// Encodes a direct subscriber's pending messages, and unsubscribes it from shard channels that
-/// have moved to another shard. `waker` is called when more messages arrive. `output_bytes` returns
-/// the amount of output that the client hasn't read yet.
+/// have moved to another shard. `waker` is called when more messages arrive.
 ///
 /// # Errors
 ///
 /// Returns the reason to disconnect the client if it reads too slowly or has missed messages.
-pub fn encode_messages<O: Sink>(
+pub fn encode_messages(
     subscription: &mut Subscription,
     waker: &Waker,
     protocol: Protocol,
-    output: &mut O,
-    output_bytes: fn(&O) -> usize,
+    portion: Portion,
+    output: &mut impl Sink,
 ) -> Result<(), &'static str> {
     let lost = subscription.take_lost_channels(waker);
-    encode_deliveries(subscription.take_deliveries(waker)?, subscription, protocol, output, output_bytes)?;
+    let portion = if lost.is_empty() { portion } else { Portion::All };
+    encode_deliveries(&subscription.take(waker, portion)?, protocol, output);
     if !lost.is_empty() {
         for confirmation in remove(Topic::ShardChannel, lost, subscription) {
             pontoon_resp::encode(&confirmation, protocol, output);
@@ -185,26 +185,17 @@ pub fn encode_messages<O: Sink>(
     Ok(())
 }
 
-pub(crate) fn encode_deliveries<O: Sink>(
-    deliveries: Vec<Delivery>,
-    subscription: &Subscription,
-    protocol: Protocol,
-    output: &mut O,
-    output_bytes: impl Fn(&O) -> usize,
-) -> Result<(), &'static str> {
-    // After `UNSUBSCRIBE`, the client would take a late message for the reply to a later request.
-    for (pattern, message) in deliveries.into_iter().filter(|delivery| subscription.wants(delivery)) {
+pub(crate) fn encode_deliveries(deliveries: &[Arc<Delivery>], protocol: Protocol, output: &mut impl Sink) {
+    for Delivery { pattern, message, .. } in deliveries.iter().map(Arc::as_ref) {
         let word = match pattern {
             Some(_) => "pmessage",
             None if message.audience == Audience::ShardChannel => "smessage",
             None => "message",
         };
-        let parts =
-            [word.into()].into_iter().chain(pattern).chain([message.channel.clone(), message.text.clone()]);
+        let parts = [word.into()]
+            .into_iter()
+            .chain(pattern.clone())
+            .chain([message.channel.clone(), message.text.clone()]);
         pontoon_resp::encode(&Reply::Push(parts.map(Reply::Bytes).collect()), protocol, output);
-        if output_bytes(output) > MAILBOX_BYTES_MAX {
-            return Err("the client is reading its messages too slowly");
-        }
     }
-    Ok(())
 }

@@ -92,6 +92,7 @@ fn notices_keep_their_version_5_encoding() {
         }
     }
     assert_notice(Notice::Unknown("ERR".into()), "*2 +unknown $3 ERR");
+    assert_notice(Notice::Evicted, "*1 +evicted");
     assert_notice(Notice::Messages(Position(9), "m".into()), "*3 +messages $1 9 $1 m");
     assert_notice(Notice::Resolved(words("XREAD")), "*2 +resolved *1 $5 XREAD");
     assert_notice(Notice::Invalidation("i".into()), "*2 +invalidation $1 i");

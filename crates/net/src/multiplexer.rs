@@ -2,6 +2,8 @@
 //!
 //! - Each stream has credit-based **flow control**, as in HTTP/2 (RFC 9113, section 5.2). The
 //!   receiver can always buffer incoming data, so a slow reader never blocks the connection.
+//! - The request windows of thousands of streams wouldn't fit into a server's memory, so each
+//!   stream has only a small *assured* part, and borrows the rest from a common **pool**.
 //! - While the connection is congested, streams send one frame each in round-robin order. Short
 //!   writes skip the queue, so a large reply doesn't delay other streams.
 //! - Both sides remember the latest **shared** frames, and duplicates are sent as back-references.
@@ -12,6 +14,7 @@
 //! couldn't drive them. `docs/formats.md` specifies the frame format.
 
 mod frame;
+mod sizes;
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -23,12 +26,20 @@ use std::{
 use bytes::{Buf, BytesMut};
 
 use self::frame::{Header, Kind};
+pub use self::sizes::FrameBytes;
 
 /// Identifies a stream on its connection. The proxy chooses it, and never reuses it.
 pub type StreamId = u64;
 
 /// Number of shared frames that both sides remember.
 const HISTORY_FRAMES: usize = 64;
+
+/// A connection with more streams than this is crowded.
+const CROWD_STREAMS: usize = 256;
+
+/// Maximum number of frames that a server receives in one step. Each may wake a task, and the
+/// thread's heartbeats have to wait for all of those.
+const STEP_FRAMES_MAX: usize = 256;
 
 /// A drained stream frees a buffer that is larger than this.
 const IDLE_BYTES_MAX: usize = 4 << 10;
@@ -41,11 +52,6 @@ pub enum Side {
     /// The end that accepts streams.
     Server,
 }
-
-/// The maximum frame payload in bytes, from which all other sizes are derived. Both sides must use
-/// the same value. Only tests lower it.
-#[derive(Debug, Clone, Copy)]
-pub struct FrameBytes(pub usize);
 
 /// One end of a multiplexed connection.
 ///
@@ -68,8 +74,19 @@ pub struct Multiplexer {
     line: VecDeque<(StreamId, usize)>,
     /// The latest shared frames, newest first.
     history: VecDeque<Vec<u8>>,
+    pool: Pool,
     /// The reason why the connection has ended.
     failure: Option<String>,
+}
+
+/// The pool needs a server that returns credit early. A proxy offers it with a credit of 0, which
+/// version 0.1.0 ignores, and a server accepts in the same way.
+#[derive(Debug, Default)]
+struct Pool {
+    is_offered: bool,
+    is_accepted: bool,
+    /// The sum of all streams' [`State::borrowed`].
+    used_bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -87,6 +104,8 @@ struct State {
     consumed: usize,
     /// Bytes that this side may still send.
     credit: usize,
+    /// Sent bytes beyond the assured part, for which no credit has come back yet.
+    borrowed: usize,
     turn: Turn,
     /// Whether either side has sent [`Kind::Close`].
     is_closed: bool,
@@ -102,30 +121,6 @@ enum Turn {
     Granted,
 }
 
-impl FrameBytes {
-    /// The size that real connections use.
-    pub const DEFAULT: FrameBytes = FrameBytes(32 << 10);
-
-    /// The per-stream receive window: by default 256 KiB of requests or 1 MiB of replies.
-    fn window(self, receiver: Side) -> usize {
-        self.0 * if receiver == Side::Server { 8 } else { 32 }
-    }
-
-    /// The pending output at which streams begin to take turns.
-    fn congested(self) -> usize {
-        self.0 * 8
-    }
-
-    /// The pending output at which even short writes wait.
-    fn full(self) -> usize {
-        self.0 * 32
-    }
-
-    fn short(self) -> usize {
-        self.0 / 32
-    }
-}
-
 impl Multiplexer {
     /// Creates one end of a connection, with no streams open.
     pub fn new(side: Side, frame_bytes: FrameBytes) -> Multiplexer {
@@ -137,6 +132,7 @@ impl Multiplexer {
             output: Output::default(),
             line: VecDeque::new(),
             history: VecDeque::new(),
+            pool: Pool::default(),
             failure: None,
         }
     }
@@ -145,12 +141,20 @@ impl Multiplexer {
     pub fn open(&mut self, id: StreamId) {
         self.streams.insert(id, State { credit: self.frame_bytes.window(Side::Server), ..State::default() });
         self.output.push(Header(Kind::Open, id, 0));
+        if !mem::replace(&mut self.pool.is_offered, true) {
+            self.output.push(Header(Kind::Credit, id, 0));
+        }
+    }
+
+    /// Whether the other side has announced that it runs version 0.2.0 or later.
+    pub fn has_pool(&self) -> bool {
+        self.pool.is_accepted
     }
 
     /// Closes a stream. The other side can still read the data already written.
     pub fn close(&mut self, id: StreamId) {
         self.reset(id);
-        self.streams.remove(&id);
+        self.pool.used_bytes -= self.streams.remove(&id).map_or(0, |stream| stream.borrowed);
         self.output.wake_driver();
     }
 
@@ -167,17 +171,26 @@ impl Multiplexer {
         is_shared: bool,
         waker: &Waker,
     ) -> Poll<io::Result<usize>> {
+        let is_in_crowd = is_shared && self.streams.len() > CROWD_STREAMS;
+        let withheld = if is_in_crowd { self.frame_bytes.withheld_from_crowds() } else { 0 };
         let stream = self.streams.get_mut(&id).expect("the stream is open");
         if stream.is_closed || self.failure.is_some() {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        // A frame is never cut to fit the credit, so that equal writes make equal frames.
-        let length = data.iter().map(|slice| slice.len()).sum::<usize>().min(self.frame_bytes.0);
+        // A reply's frame is never cut to fit the credit, so that equal writes make equal frames.
+        let mut length = data.iter().map(|slice| slice.len()).sum::<usize>().min(self.frame_bytes.0);
+        let mut credit = stream.credit.saturating_sub(withheld);
+        if self.pool.is_accepted && self.pool.used_bytes >= self.frame_bytes.pooled() {
+            credit =
+                credit.saturating_sub(self.frame_bytes.window(Side::Server) - self.frame_bytes.assured());
+            // The server returns credit only after it has read the whole assured part.
+            length = length.min(credit.max(1));
+        }
         let has_turn = stream.turn == Turn::Granted
             || self.output.bytes.len() < self.frame_bytes.congested() && self.line.is_empty()
             || self.output.bytes.len() < self.frame_bytes.full() && length <= self.frame_bytes.short();
-        if length > stream.credit || !has_turn {
-            if length <= stream.credit && stream.turn == Turn::None {
+        if length > credit || !has_turn {
+            if length <= credit && stream.turn == Turn::None {
                 stream.turn = Turn::Waiting;
                 self.line.push_back((id, length));
                 self.output.wake_driver();
@@ -189,6 +202,7 @@ impl Multiplexer {
             stream.turn = Turn::None;
         }
         stream.credit -= length;
+        self.pool.update(stream, self.side, self.frame_bytes);
         let start = self.output.bytes.len();
         self.output.push(Header(if is_shared { Kind::Shared } else { Kind::Data }, id, length));
         let end = self.output.bytes.len() + length;
@@ -238,7 +252,9 @@ impl Multiplexer {
         let taken = before - stream.inbox.len();
         self.unread_bytes -= taken;
         stream.consumed += taken;
-        if stream.consumed >= self.frame_bytes.window(self.side) / 4 {
+        let is_pooled = self.side == Side::Server && self.pool.is_accepted;
+        let due = if is_pooled { self.frame_bytes.assured() } else { self.frame_bytes.window(self.side) / 4 };
+        if stream.consumed >= due {
             self.output.push(Header(Kind::Credit, id, mem::take(&mut stream.consumed)));
         }
         if stream.inbox.is_empty() && stream.inbox.try_reclaim(IDLE_BYTES_MAX) {
@@ -257,7 +273,9 @@ impl Multiplexer {
     /// Fails if the other side violates the protocol. A stream's payload can never cause this.
     pub fn receive(&mut self, input: &mut BytesMut) -> io::Result<Vec<StreamId>> {
         let (mut opened, unread_end) = (Vec::new(), self.unread_bytes + self.frame_bytes.full());
-        while self.unread_bytes < unread_end {
+        let mut frames_left = if self.side == Side::Server { STEP_FRAMES_MAX } else { usize::MAX };
+        while self.unread_bytes < unread_end && frames_left > 0 {
+            frames_left -= 1;
             let mut rest = &input[..];
             let Some(header @ Header(kind, id, number)) = Header::decode(&mut rest)? else { break };
             let length = if matches!(kind, Kind::Data | Kind::Shared) { number } else { 0 };
@@ -369,6 +387,13 @@ impl Multiplexer {
                     .insert(id, State { credit: self.frame_bytes.window(Side::Proxy), ..State::default() });
                 return Ok(());
             }
+            (Kind::Credit, _) if number == 0 => {
+                self.pool.is_accepted = true;
+                if !mem::replace(&mut self.pool.is_offered, true) {
+                    self.output.push(Header(Kind::Credit, id, 0));
+                }
+                return Ok(());
+            }
             (Kind::Shared, Side::Proxy) => {
                 remember(&mut self.history, data);
                 data
@@ -382,7 +407,10 @@ impl Multiplexer {
             return Ok(());
         };
         match kind {
-            Kind::Credit => stream.credit = stream.credit.saturating_add(number),
+            Kind::Credit => {
+                stream.credit = stream.credit.saturating_add(number);
+                self.pool.update(stream, self.side, self.frame_bytes);
+            }
             Kind::Close => stream.is_closed = true,
             _ if stream.inbox.len() + stream.consumed + data.len() > self.frame_bytes.window(self.side) => {
                 return Err(violation("data without credit"));
@@ -398,6 +426,16 @@ impl Multiplexer {
         }
         stream.wake();
         Ok(())
+    }
+}
+
+impl Pool {
+    /// Follows a change of a stream's credit.
+    fn update(&mut self, stream: &mut State, side: Side, sizes: FrameBytes) {
+        if side == Side::Proxy {
+            let borrowed = (sizes.window(Side::Server) - sizes.assured()).saturating_sub(stream.credit);
+            self.used_bytes = self.used_bytes - mem::replace(&mut stream.borrowed, borrowed) + borrowed;
+        }
     }
 }
 

@@ -92,6 +92,11 @@ impl Stream {
         self.streams.lock().has_credit(self.id)
     }
 
+    /// See [`Multiplexer::has_pool`].
+    pub fn has_pool(&self) -> bool {
+        self.streams.lock().has_pool()
+    }
+
     /// Appends all received input to `buffer`. Nothing is copied if `buffer` is empty.
     ///
     /// # Errors

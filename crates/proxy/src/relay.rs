@@ -230,6 +230,11 @@ impl Relay {
         self.client.bytes() + self.lanes.iter().map(Lane::bytes).sum::<usize>()
     }
 
+    /// Whether the client gets messages that it hasn't asked for one by one.
+    pub(crate) fn listens(&self) -> bool {
+        self.client.context.listens()
+    }
+
     /// The bytes of unparsed requests, of requests on their way to servers, and of replies.
     pub(crate) fn buffered_bytes(&self) -> [usize; 3] {
         let Client { buffers, reorder, .. } = &self.client;

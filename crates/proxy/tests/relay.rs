@@ -263,3 +263,17 @@ fn each_new_session_wakes_one_worker() {
     assert_eq!(script.pass(5).len() as u64, WORKERS, "all sessions are opened at once");
     assert_eq!((script.advances, script.sessions), (WORKERS, WORKERS + WORKERS / 15), "with the spares");
 }
+
+#[test]
+fn an_evicted_write_is_retried_a_few_times() {
+    let mut script = Script::with(&["a"], None);
+    script.set(&["b", "c"], Server::Silent);
+    script.connect(1);
+    script.send(1, "INCR n");
+    for _ in 0..5 {
+        assert_eq!(script.notify(1, Notice::Evicted), NOTHING);
+        assert_eq!(script.pass(100), ["1 -> a"]);
+        assert!(script.reply(1, "+OK")[0].ends_with("WRITE 1 1 1 INCR n"));
+    }
+    assert!(script.notify(1, Notice::Evicted)[0].starts_with("1 < -UNKNOWN"));
+}

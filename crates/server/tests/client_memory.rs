@@ -177,3 +177,23 @@ async fn long_waiting_requests_retain_no_buffers() {
     pass(Duration::from_millis(200)).await;
     assert!(next_is_copied().await);
 }
+
+#[tokio::test]
+async fn a_burst_of_uploads_waits_instead_of_being_evicted() {
+    let server = Server::with(Settings { client_memory_bytes_max: 4 * MIB, ..settings() }, 1024).await;
+    answer_all(&server, Reply::Ok);
+    let request = [&b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$500000\r\n"[..], &[b'v'; 500_000], b"\r\n"].concat();
+    let mut clients = Vec::new();
+    for _ in 0..50 {
+        clients.push((server.connect().await, request.clone()));
+    }
+    let uploads = clients.into_iter().map(|(mut client, request)| async move {
+        // The uploads overlap, as they would on a real network.
+        for part in request.chunks(20_000) {
+            client.stream.write_all(part).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(client.stream.read_u8().await.unwrap(), b'+');
+    });
+    tokio::task::JoinSet::from_iter(uploads).join_all().await;
+}

@@ -223,7 +223,11 @@ impl Host for PlainHost {
         false
     }
 
-    fn encode_messages(&mut self, _: &Waker) -> Result<(), &'static str> {
+    fn encode_messages(
+        &mut self,
+        _: &Waker,
+        _: pontoon_connection::notify::Portion,
+    ) -> Result<(), &'static str> {
         Ok(())
     }
 }

@@ -14,6 +14,7 @@ use pontoon_resp::{
 
 use crate::{
     REQUEST_TIMEOUT_DEFAULT, RequestTimer,
+    notify::Portion,
     protocol::Status,
     reply::{self, Outcome, Wording},
     tracking::{Recipient, Tracking},
@@ -88,7 +89,7 @@ pub trait Host {
     /// # Errors
     ///
     /// Returns the reason to disconnect the client if it reads too slowly or has missed messages.
-    fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str>;
+    fn encode_messages(&mut self, waker: &Waker, portion: Portion) -> Result<(), &'static str>;
 
     /// When the client asked to be notified of a successor, or `None` if it can't move right now.
     fn movable_since(&self) -> Option<Instant> {

@@ -53,6 +53,8 @@ pub(super) enum Phase {
 pub(super) enum Close {
     /// After the last reply. A proxy may move its client to another server.
     Movable,
+    /// Like `Abrupt`, but a proxy may retry its requests.
+    Evicted,
     /// After the last reply. A proxy must close its client's connection, too.
     Final,
     /// Like `Final`, but only a blocking task delays the end.
@@ -98,8 +100,9 @@ impl Phase {
 
     pub(super) fn close(&mut self, close: Close) {
         match self {
+            Phase::Closing(Close::Final) if close == Close::Evicted => *self = Phase::Closing(Close::Abrupt),
             Phase::Closing(earlier) => *earlier = close.max(*earlier),
-            Phase::Flushing if close == Close::Abrupt => *self = Phase::Cut,
+            Phase::Flushing if matches!(close, Close::Evicted | Close::Abrupt) => *self = Phase::Cut,
             Phase::Flushing | Phase::Cut => {}
             _ => *self = Phase::Closing(close),
         }
@@ -115,7 +118,7 @@ impl Phase {
     }
 
     pub(super) fn sends_messages(&self) -> bool {
-        !matches!(self, Phase::Closing(Close::Abrupt) | Phase::Flushing | Phase::Cut)
+        !matches!(self, Phase::Closing(Close::Evicted | Close::Abrupt) | Phase::Flushing | Phase::Cut)
     }
 
     pub(super) fn refusal(&self) -> Option<&NotExecuted> {
@@ -179,12 +182,13 @@ impl Phase {
     pub(super) fn finish(&mut self, is_busy: bool, is_blocked: bool, host: &mut impl Host) {
         let Phase::Closing(close) = *self else { return };
         *self = match close {
-            Close::Abrupt if !is_blocked => Phase::Cut,
+            Close::Evicted | Close::Abrupt if !is_blocked => Phase::Cut,
             Close::Movable | Close::Final if !is_busy => Phase::Flushing,
             _ => return,
         };
         if close != Close::Movable && host.is_proxied() {
-            Notice::Killed.encode(host.output());
+            let notice = if close == Close::Evicted { Notice::Evicted } else { Notice::Killed };
+            notice.encode(host.output());
         }
     }
 }

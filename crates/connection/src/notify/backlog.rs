@@ -9,11 +9,11 @@ use std::{collections::VecDeque, iter, sync::Arc};
 
 use pontoon_kv::{Index, Message};
 
-use super::subscribers::{MESSAGE_OVERHEAD_BYTES, is_key_event};
+use super::subscribers::{Delivery, Ledger, is_key_event};
 use crate::protocol::Position;
 
 /// Maximum memory of each queue, in bytes.
-const BYTES_MAX: usize = 8 << 20;
+pub(super) const BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
@@ -30,17 +30,19 @@ pub(super) struct Backlog {
 
 #[derive(Debug, Default)]
 struct Queue {
-    messages: VecDeque<(Position, Arc<Message>)>,
+    messages: VecDeque<Arc<Delivery>>,
     bytes: usize,
     /// The position of the most recently evicted message.
     dropped: Position,
 }
 
 impl Backlog {
-    pub(super) fn push(&mut self, message: Arc<Message>) {
+    pub(super) fn push(&mut self, message: &Message, ledger: &Ledger) -> Arc<Delivery> {
         self.end = Position(self.end.max(Position::start_of(message.index)).0 + 1);
         let queue = if is_key_event(&message.channel) { &mut self.key_events } else { &mut self.published };
-        queue.push(self.end, message);
+        let delivery = Delivery::new(message, self.end, ledger);
+        queue.push(delivery.clone());
+        delivery
     }
 
     /// Records that all messages up to this entry are delivered.
@@ -66,7 +68,7 @@ impl Backlog {
         &self,
         position: Position,
         with_key_events: bool,
-    ) -> Option<impl Iterator<Item = &Arc<Message>>> {
+    ) -> Option<impl Iterator<Item = &Arc<Delivery>>> {
         let is_present = position == Position::PRESENT;
         let position = match position {
             Position::ORIGIN => self.origin?,
@@ -79,32 +81,29 @@ impl Backlog {
         let mut published = self.published.after(position)?.peekable();
         let mut events = self.key_events.after(if with_key_events { position } else { self.end })?.peekable();
         Some(iter::from_fn(move || {
-            let event = events.next_if(|(own, _)| published.peek().is_none_or(|(other, _)| own < other));
-            event.or_else(|| published.next()).map(|(_, message)| message)
+            let event =
+                events.next_if(|own| published.peek().is_none_or(|other| own.position < other.position));
+            event.or_else(|| published.next())
         }))
     }
 }
 
 impl Queue {
-    fn push(&mut self, position: Position, message: Arc<Message>) {
-        self.bytes += bytes(&message);
-        self.messages.push_back((position, message));
+    fn push(&mut self, delivery: Arc<Delivery>) {
+        self.bytes += delivery.bytes();
+        self.messages.push_back(delivery);
         while self.bytes > BYTES_MAX
-            && let Some((position, oldest)) = self.messages.pop_front()
+            && let Some(oldest) = self.messages.pop_front()
         {
-            self.bytes -= bytes(&oldest);
-            self.dropped = position;
+            self.bytes -= oldest.bytes();
+            self.dropped = oldest.position;
         }
     }
 
-    fn after(&self, position: Position) -> Option<impl Iterator<Item = &(Position, Arc<Message>)>> {
-        let first = self.messages.partition_point(|(own, _)| *own <= position);
+    fn after(&self, position: Position) -> Option<impl Iterator<Item = &Arc<Delivery>>> {
+        let first = self.messages.partition_point(|own| own.position <= position);
         (self.dropped <= position).then(|| self.messages.range(first..))
     }
-}
-
-fn bytes(message: &Message) -> usize {
-    message.channel.len() + message.text.len() + MESSAGE_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
@@ -119,7 +118,10 @@ mod tests {
 
     fn send(backlog: &mut Backlog, channel: &'static str, index: u64, bytes: usize) -> Position {
         let (channel, text) = (channel.into(), vec![0; bytes].into());
-        backlog.push(Arc::new(Message { index: Index(index), audience: Audience::Channel, channel, text }));
+        backlog.push(
+            &Message { index: Index(index), audience: Audience::Channel, channel, text },
+            &Ledger::default(),
+        );
         backlog.end
     }
 
@@ -130,7 +132,12 @@ mod tests {
         backlog.on_applied(Index(4));
         let start = backlog.end;
         let lengths = |backlog: &Backlog, with_key_events| {
-            Some(backlog.after(start, with_key_events)?.map(|message| message.text.len()).collect::<Vec<_>>())
+            Some(
+                backlog
+                    .after(start, with_key_events)?
+                    .map(|found| found.message.text.len())
+                    .collect::<Vec<_>>(),
+            )
         };
         for (bytes, channel) in ["c", EVENT, EVENT, "c", EVENT].into_iter().enumerate() {
             send(&mut backlog, channel, 5, bytes);

@@ -12,6 +12,8 @@ use parking_lot::{Mutex, MutexGuard};
 /// Memory limit for a connection's pending invalidations, in bytes. Beyond it, they are collapsed
 /// into a single [`Invalidation::All`].
 const BYTES_MAX: usize = 1 << 20;
+/// The same limit for all connections together, since each may be tracking the same keys.
+const TOTAL_BYTES_MAX: usize = 32 << 20;
 const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// A message that tells a client to remove keys from its cache.
@@ -56,6 +58,11 @@ impl Mailbox {
     }
 
     pub(crate) fn push(&self, invalidation: Invalidation) {
+        self.push_among(1, invalidation);
+    }
+
+    /// Adds an invalidation, on a server with this many tracking clients.
+    pub(crate) fn push_among(&self, clients: usize, invalidation: Invalidation) {
         let mut state = self.change();
         if state.is_closed || state.invalidations.first() == Some(&Invalidation::All) {
             return;
@@ -64,7 +71,7 @@ impl Mailbox {
             state.waker.iter().for_each(Waker::wake_by_ref);
         }
         state.bytes += invalidation.bytes();
-        match state.bytes > BYTES_MAX {
+        match state.bytes > BYTES_MAX.min(TOTAL_BYTES_MAX / clients) {
             true => state.invalidations = vec![Invalidation::All],
             false => state.invalidations.push(invalidation),
         }

@@ -7,6 +7,7 @@
 mod feed;
 mod lost_slots;
 mod mailbox;
+mod pacing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,8 +27,12 @@ use pontoon_kv::{
 };
 use pontoon_resp::cluster::{Slot, SlotRange};
 
-pub use self::feed::{Cursors, Feed};
 use self::mailbox::Mailbox;
+pub(crate) use self::mailbox::{Delivery, Ledger, TOO_SLOW};
+pub use self::{
+    feed::{Cursors, Feed},
+    pacing::Portion,
+};
 use super::{SWITCH_MASTER, backlog::Backlog, reporter::Changes};
 use crate::protocol::Position;
 
@@ -74,13 +79,14 @@ pub struct Subscribers {
     /// The mailboxes of other shards' servers. Locked after the backlog.
     feeds: Mutex<Vec<Arc<Mailbox>>>,
     has_feeds: AtomicBool,
+    /// Number of [`Subscription`]s.
+    clients: AtomicUsize,
+    ledger: Ledger,
+    share_bytes: AtomicUsize,
 }
 
 /// Mailboxes of the subscribers to each channel and pattern.
 type Mailboxes = BTreeMap<(Topic, Bytes), Vec<Arc<Mailbox>>>;
-
-/// The pattern that matched (`None`: a subscription to the channel itself), and the message.
-pub(crate) type Delivery = (Option<Bytes>, Arc<Message>);
 
 /// One client's subscriptions, which end when this value is dropped.
 #[derive(Debug)]
@@ -107,16 +113,14 @@ impl Subscribers {
             // The locks are taken for each message separately, so that clients can subscribe in
             // between.
             let (mut backlog, mailboxes) = (self.backlog.lock(), self.mailboxes.read());
-            // The message is a slice of its log entry. A copy lets the entry's memory be freed.
-            let [channel, text] = [&message.channel, &message.text].map(|part| Bytes::copy_from_slice(part));
-            let message = Arc::new(Message { channel, text, ..message });
-            backlog.push(message.clone());
+            let delivery = backlog.push(&message, &self.ledger);
             if !is_key_event(&message.channel) {
-                self.feed(&message);
+                self.feed(&delivery);
             } else if self.of_key_events.load(Ordering::Relaxed) == 0 {
                 continue;
             }
-            distribute(&mailboxes, &message, |_| true);
+            distribute(&mailboxes, &delivery, |_| true);
+            self.limit_memory(&mailboxes);
         }
     }
 
@@ -196,17 +200,19 @@ fn crosses_shards(topic: Topic, name: &[u8]) -> bool {
 }
 
 /// Delivers a message to each of its subscribers for which `is_meant` returns true.
-fn distribute(mailboxes: &Mailboxes, message: &Arc<Message>, is_meant: impl Fn(&&Arc<Mailbox>) -> bool) {
+fn distribute(mailboxes: &Mailboxes, delivery: &Arc<Delivery>, is_meant: impl Fn(&&Arc<Mailbox>) -> bool) {
+    let message = &delivery.message;
     let topic = (message.audience.into(), message.channel.clone());
     for mailbox in mailboxes.get(&topic).into_iter().flatten().filter(&is_meant) {
-        mailbox.push((None, message.clone()));
+        mailbox.push(delivery);
     }
     if message.audience != Audience::Channel {
         return;
     }
     for (pattern, subscribers) in matching(mailboxes, &message.channel) {
+        let delivery = delivery.for_pattern(pattern);
         for mailbox in subscribers.iter().filter(&is_meant) {
-            mailbox.push((Some(pattern.clone()), message.clone()));
+            mailbox.push(&delivery);
         }
     }
 }
@@ -255,6 +261,7 @@ fn matching<'a>(mailboxes: &'a Mailboxes, channel: &[u8]) -> Vec<(&'a Bytes, &'a
 impl Subscription {
     /// Creates an empty set of subscriptions that receives only this shard's messages.
     pub fn new(subscribers: Arc<Subscribers>) -> Subscription {
+        subscribers.clients.fetch_add(1, Ordering::Relaxed);
         Subscription {
             subscribers,
             mailbox: Arc::default(),
@@ -306,20 +313,22 @@ impl Subscription {
         let Some(missed) = backlog.after(position, with_key_events) else { return false };
         names.iter().for_each(|(topic, name)| self.add(*topic, name));
         let mut compared = 0;
-        for message in missed.filter(|_| !planted(Mutant::RenewalSkipsMessages)) {
-            if self.wants(&(None, message.clone())) {
-                self.mailbox.push((None, message.clone()));
+        for delivery in missed.filter(|_| !planted(Mutant::RenewalSkipsMessages)) {
+            let message = &delivery.message;
+            if self.wants(delivery) {
+                self.mailbox.push(delivery);
             }
             for pattern in patterns.iter().filter(|_| message.audience == Audience::Channel) {
                 compared += 1;
                 if matches_within(pattern, &message.channel, &mut compared, COMPARED_MAX) {
-                    self.mailbox.push((Some(pattern.clone()), message.clone()));
+                    self.mailbox.push(&delivery.for_pattern(pattern));
                 }
             }
             if compared > COMPARED_MAX {
                 return false;
             }
         }
+        subscribers.limit_memory(&subscribers.mailboxes.read());
         true
     }
 
@@ -402,7 +411,7 @@ impl Subscription {
     }
 
     /// Whether the client still has the subscription that a delivery is for.
-    pub(crate) fn wants(&self, (pattern, message): &Delivery) -> bool {
+    pub(crate) fn wants(&self, Delivery { pattern, message, .. }: &Delivery) -> bool {
         self.names.contains(&match pattern {
             Some(pattern) => (Topic::Pattern, pattern.clone()),
             None => (message.audience.into(), message.channel.clone()),
@@ -415,23 +424,11 @@ impl Subscription {
         let all = patterns(&mailboxes).map(|((_, pattern), _)| pattern).chain(patterns_to_add);
         all.map(|pattern| pattern.len() + PATTERN_OVERHEAD_BYTES).sum::<usize>() <= PATTERN_BYTES_MAX
     }
-
-    /// Takes the messages that have arrived. `waker` is called when there are more. An error is the
-    /// reason for disconnecting the client.
-    pub(crate) fn take_deliveries(&self, waker: &Waker) -> Result<Vec<Delivery>, &'static str> {
-        self.mailbox.take(waker)
-    }
-
-    /// Like [`take_deliveries`](Self::take_deliveries), but also returns the position that the
-    /// client has now caught up to.
-    pub(crate) fn take_up_to(&self, waker: &Waker) -> Result<(Vec<Delivery>, Position), &'static str> {
-        let backlog = self.subscribers.backlog.lock();
-        Ok((self.take_deliveries(waker)?, backlog.end))
-    }
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
+        self.subscribers.clients.fetch_sub(1, Ordering::Relaxed);
         for name in &self.names {
             self.unregister(name);
         }

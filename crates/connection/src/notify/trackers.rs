@@ -305,7 +305,7 @@ impl Table {
 
     fn send(&self, id: Id, invalidation: Invalidation) {
         if let Some(mailbox) = self.mailboxes.get(&id) {
-            mailbox.push(invalidation);
+            mailbox.push_among(self.mailboxes.len(), invalidation);
         }
     }
 }

@@ -4,7 +4,7 @@
 //! notice's kind. No reply or message starts with the same bytes, so clients and scripts can't
 //! forge a notice.
 
-use std::fmt;
+use std::fmt::{self, Write};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::{Protocol, Reply, ReplyLimits, ReplyParser, Sink, cluster::SlotRange};
@@ -40,6 +40,9 @@ pub enum Notice {
     /// The server is deliberately closing the connection, as after `CLIENT KILL`, and the proxy
     /// must disconnect its client too.
     Killed,
+    /// The server is closing the connection because it's short of memory, so a retry may succeed.
+    /// A proxy of version 0.1.0 gets [`Notice::Killed`] instead.
+    Evicted,
 }
 
 /// The reason for [`Notice::Refused`].
@@ -202,6 +205,7 @@ impl From<Notice> for Reply {
             Notice::Invalidation(encoded) => ("invalidation", vec![Reply::Bytes(encoded)]),
             Notice::Redirect => ("redirect", Vec::new()),
             Notice::Killed => ("killed", Vec::new()),
+            Notice::Evicted => ("evicted", Vec::new()),
         };
         let elements = [Reply::Status(kind.into())].into_iter().chain(fields).collect();
         Reply::Push(vec![Reply::Status("proxy".into()), Reply::Array(elements)])
@@ -212,6 +216,16 @@ impl Notice {
     /// Appends the notice to a connection's output.
     pub fn encode(self, output: &mut impl Sink) {
         pontoon_resp::encode(&self.into(), Protocol::Resp3, output);
+    }
+
+    /// Encodes a [`Notice::Messages`] without joining the pieces of its text.
+    pub(crate) fn encode_messages(position: Position, pieces: &[Bytes], output: &mut impl Sink) {
+        let (position, bytes) = (position.0.to_string(), pieces.iter().map(Bytes::len).sum::<usize>());
+        output.text().extend_from_slice(START);
+        write!(output.text(), "*3\r\n+messages\r\n${}\r\n{position}\r\n${bytes}\r\n", position.len())
+            .expect("a buffer takes all");
+        pieces.iter().for_each(|piece| output.string(piece));
+        output.text().extend_from_slice(b"\r\n");
     }
 
     /// Decodes a frame from a server. Returns `None` if the frame isn't a notice.
@@ -268,6 +282,7 @@ impl Notice {
             ("invalidation", [Bytes(encoded)]) => Notice::Invalidation(encoded.clone()),
             ("redirect", []) => Notice::Redirect,
             ("killed", []) => Notice::Killed,
+            ("evicted", []) => Notice::Evicted,
             _ => return None,
         })
     }

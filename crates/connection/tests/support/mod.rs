@@ -75,7 +75,11 @@ impl Host for TestHost {
         false
     }
 
-    fn encode_messages(&mut self, _: &Waker) -> Result<(), &'static str> {
+    fn encode_messages(
+        &mut self,
+        _: &Waker,
+        _: pontoon_connection::notify::Portion,
+    ) -> Result<(), &'static str> {
         self.failure.map_or(Ok(()), Err)
     }
 

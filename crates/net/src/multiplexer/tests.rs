@@ -194,3 +194,42 @@ fn frames_match_proxy_protocol_5() {
     let windows = [Side::Server, Side::Proxy].map(|receiver| FrameBytes::DEFAULT.window(receiver));
     assert_eq!((FrameBytes::DEFAULT.0, windows, HISTORY_FRAMES), (32 << 10, [256 << 10, 1 << 20], 64));
 }
+
+/// Writes as much as the streams `0..count` may.
+fn flood(proxy: &mut Multiplexer, server: &mut Multiplexer, count: u64) {
+    for id in 0..count {
+        while proxy.poll_write(id, &[IoSlice::new(&[0; 64])], false, Waker::noop()).is_ready() {
+            pass(proxy, server);
+        }
+    }
+}
+
+#[test]
+fn unread_uploads_share_a_pool_and_starve_no_stream() {
+    let (mut server, mut proxy) = connected(100);
+    pass(&mut server, &mut proxy);
+    flood(&mut proxy, &mut server, 100);
+    assert!(server.unread_bytes() <= FRAME.pooled() + FRAME.0 + 100 * FRAME.assured());
+    for _ in 0..100 {
+        assert!(matches!(server.poll_read(99, Waker::noop(), BytesMut::clear), Poll::Ready(Ok(1..))));
+        pass(&mut server, &mut proxy);
+        flood(&mut proxy, &mut server, 100);
+    }
+    (0..100).for_each(|id| proxy.close(id));
+    assert_eq!(proxy.pool.used_bytes, 0);
+}
+
+#[test]
+fn a_server_that_has_not_accepted_the_pool_gets_full_windows() {
+    let (mut server, mut proxy) = connected(100);
+    flood(&mut proxy, &mut server, 100);
+    assert_eq!(server.unread_bytes(), 100 * FRAME.window(Side::Server));
+}
+
+#[test]
+fn a_server_takes_a_crowd_of_streams_in_small_steps() {
+    let ((mut server, mut proxy), mut bytes) = (connected(0), BytesMut::new());
+    (0..10_000).for_each(|id| proxy.open(id));
+    proxy.take_output(&mut bytes, Waker::noop());
+    assert!(server.receive(&mut bytes).unwrap().len() <= STEP_FRAMES_MAX);
+}

@@ -21,7 +21,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use super::Proxy;
+use super::{Proxy, memory::Reception};
 use crate::{Buffers, Drain, Links, Relay, RelayId, relay::REQUEST_BYTES_MAX};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
@@ -143,7 +143,8 @@ async fn relay_bytes(
             timer.as_mut().reset(at);
             has_timer = true;
         }
-        let (takes_requests, takes_replies) = (relay.takes_requests(), relay.takes_replies());
+        let (takes_requests, reception) = (relay.takes_requests(), share.may_receive(relay));
+        let takes_replies = relay.takes_replies() && reception == Reception::Open;
         let is_refusing = relay.is_refusing();
         let (Buffers { from_client, to_client }, links) = relay.ends();
         let has_replies = !to_client.is_empty();
@@ -162,6 +163,7 @@ async fn relay_bytes(
             () = ready(()), if is_refusing => relay.on_input_idle(),
             () = &mut timer, if has_timer => has_timer = false,
             () = &mut woken => woken.set(waker.notified()),
+            () = share.change_turn(reception) => {}
             () = &mut evicted => return false,
         }
     }

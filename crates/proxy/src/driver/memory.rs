@@ -4,22 +4,37 @@
 //! single client's replies and largest request are **exempt** from the limit. Replies are bounded
 //! by the servers. Since anyone can send a request, the exemption for requests is capped at the
 //! largest size that any cluster can allow.
+//!
+//! A broadcast reaches all subscribers at once, and each needs a copy. So when memory gets short,
+//! they [take turns](Share::may_receive), and the rest of their messages stays on the server.
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     rc::Rc,
+    time::Duration,
 };
 
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
-use tokio::sync::Notify;
+use tokio::{
+    sync::{Notify, Semaphore, SemaphorePermit},
+    time::{Instant, sleep_until},
+};
 
 use crate::Relay;
 
 /// Enough memory for any client library's handshake.
 const LOGIN_BYTES_MAX: usize = 4 << 10;
 
+/// A subscriber with fewer buffered bytes needs no turn.
+const LISTENER_BYTES: usize = 32 << 10;
+/// Number of subscribers that may complete a large message at the same time.
+const TURNS: usize = 8;
+/// A turn ends after this time, so that subscribers that don't read can't hold up the others.
+const TURN_TIME: Duration = Duration::from_millis(250);
+
 pub(super) struct Memory {
+    turns: Semaphore,
     bytes_max: usize,
     /// The sum over `clients`.
     bytes: Cell<usize>,
@@ -45,11 +60,28 @@ pub(super) struct Share<'a> {
     memory: &'a Memory,
     number: u64,
     client: Rc<Client>,
+    turn: Cell<Option<(SemaphorePermit<'a>, Instant)>>,
+}
+
+/// When a relay may receive more from its servers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reception {
+    Open,
+    /// Once the subscriber has read its complete messages.
+    AfterClient,
+    /// Once it's this subscriber's turn to complete a large message.
+    AfterTurn,
 }
 
 impl Memory {
     pub(super) fn new(bytes_max: usize) -> Memory {
-        Memory { bytes_max, bytes: Cell::new(0), clients: RefCell::default(), next_number: Cell::new(0) }
+        Memory {
+            turns: Semaphore::new(TURNS),
+            bytes_max,
+            bytes: Cell::new(0),
+            clients: RefCell::default(),
+            next_number: Cell::new(0),
+        }
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -60,7 +92,7 @@ impl Memory {
         let (number, client) =
             (self.next_number.replace(self.next_number.get() + 1), Rc::<Client>::default());
         self.clients.borrow_mut().insert(number, client.clone());
-        Share { memory: self, number, client }
+        Share { memory: self, number, client, turn: Cell::new(None) }
     }
 
     fn remove(&self, number: u64) {
@@ -93,6 +125,40 @@ impl Share<'_> {
             self.memory.remove(largest.expect("the memory belongs to clients"));
         }
         !self.client.is_evicted.get()
+    }
+
+    /// Whether the relay may receive more from its servers.
+    pub(super) fn may_receive(&self, relay: &mut Relay) -> Reception {
+        let turn = self.turn.take();
+        let is_short = self.memory.bytes() > self.memory.bytes_max / 8;
+        if !is_short || !relay.listens() || relay.buffered_bytes()[2] < LISTENER_BYTES {
+            return Reception::Open;
+        }
+        let has_turn = turn.is_some();
+        self.turn.set(turn);
+        match relay.buffers().to_client.is_empty() {
+            false => Reception::AfterClient,
+            true if has_turn => Reception::Open,
+            true => Reception::AfterTurn,
+        }
+    }
+
+    /// Waits for the event that changes the client's turn.
+    pub(super) async fn change_turn(&self, reception: Reception) {
+        let turn = self.turn.take();
+        let end = turn.as_ref().map(|(_, end)| *end);
+        self.turn.set(turn);
+        match (reception, end) {
+            (Reception::AfterTurn, _) => {
+                let permit = self.memory.turns.acquire().await.expect("the semaphore stays open");
+                self.turn.set(Some((permit, Instant::now() + TURN_TIME)));
+            }
+            (_, Some(end)) => {
+                sleep_until(end).await;
+                self.turn.take();
+            }
+            _ => std::future::pending().await,
+        }
     }
 
     /// Waits until the client is evicted.

@@ -32,6 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The assumed upload rate. A large request gets extra time, because its upload shows no progress.
 const BYTES_PER_MS: u64 = 4 << 10;
 
+/// Number of retries of a request after its link was evicted. The request may itself be the cause.
+const EVICTIONS_MAX: u8 = 5;
+
 /// The state of a failover. The state is discarded when the first request completes, since its
 /// reply may change the context.
 #[derive(Debug, Default)]
@@ -42,6 +45,7 @@ pub(super) struct Failover {
     is_slow: bool,
     /// A stall counts from this time at the earliest.
     restarted_at: Duration,
+    evictions: u8,
 }
 
 #[derive(Debug)]
@@ -68,6 +72,12 @@ struct Retry {
 }
 
 impl Failover {
+    /// Counts an eviction of the link, and returns whether to open another one.
+    pub(super) fn survives_eviction(&mut self) -> bool {
+        self.evictions = self.evictions.saturating_add(1);
+        self.evictions <= EVICTIONS_MAX
+    }
+
     pub(super) fn successor_mut(&mut self) -> Option<&mut Link> {
         self.successor.as_mut().map(|successor| &mut successor.link)
     }

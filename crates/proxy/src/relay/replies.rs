@@ -100,7 +100,10 @@ impl Lane {
                 self.restart_first();
                 self.queue.reword_next(words);
             }
-            Notice::Killed => {
+            Notice::Evicted if self.failover.get_or_insert_default().survives_eviction() => {
+                self.drop_link(client, env.now, InFlight::MayHaveRun);
+            }
+            Notice::Killed | Notice::Evicted => {
                 if is_deferring {
                     self.finish_deferred(client, env);
                 }

@@ -21,6 +21,7 @@ mod requests;
 mod signals;
 mod streams;
 mod time_slice;
+mod upload;
 
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
@@ -40,6 +41,7 @@ use self::{
     signals::{Signals, Woken},
     streams::{Multiplexed, Origin, Socket},
     time_slice::TimeSlice,
+    upload::Upload,
 };
 use super::{
     clients::Registration,
@@ -134,6 +136,7 @@ struct Connection<'a> {
     /// Set until the client has authenticated, if the server requires that.
     unauthenticated: Option<Unauthenticated>,
     input: Input,
+    upload: Upload<'a>,
     /// The version of the cluster's limits that `input` has.
     limits_version: Option<u32>,
     memory: Share<'a>,
@@ -162,6 +165,8 @@ enum Next {
     Bytes,
     /// The core answers, a permit is granted, a task can continue, or the client takes replies.
     Progress,
+    /// The client takes the messages that were published before its request.
+    Messages,
     /// No event: the connection has more to do, for example after its time slice has ended.
     Turn,
 }
@@ -191,6 +196,7 @@ impl<'a> Connection<'a> {
                 notices,
             },
             memory: service.core.memory().open(),
+            upload: Upload::None,
             limits_version: None,
             large_reply_bytes: 0,
             in_transit: Vec::new(),
@@ -235,7 +241,7 @@ impl<'a> Connection<'a> {
             if is_blocked && self.input.has_ended && !self.machine.is_closing() {
                 continue;
             }
-            let reads = next == Next::Bytes || self.may_read_ahead();
+            let reads = next == Next::Bytes || self.may_read_ahead(next);
             if reads {
                 self.input.make_room();
             }
@@ -259,6 +265,7 @@ impl<'a> Connection<'a> {
                 }
                 bytes = reader.read_buf(&mut self.input.buffer), if reads => self.on_read(bytes?),
                 permit = wait(host.large_write.as_mut().map(|(.., permit)| permit)) => self.on_permit(permit),
+                () = self.upload.turn() => self.begin_upload(),
                 () = wait(host.delay.as_mut()) => self.host.delay = None,
                 () = self.woken.wait() => {}
                 () = &mut timer, if wake_at.is_some() => {}
@@ -274,9 +281,10 @@ impl<'a> Connection<'a> {
     }
 
     /// Whether to keep reading from the socket while the state machine isn't accepting requests.
-    fn may_read_ahead(&self) -> bool {
+    fn may_read_ahead(&self, next: Next) -> bool {
         match &self.machine {
             _ if self.input.has_ended => false,
+            _ if next == Next::Messages => self.memory.is_ample(),
             machine if machine.is_blocked() => self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX,
             machine => machine.is_stalled() && !machine.is_closing() && self.memory.is_ample(),
         }

@@ -70,9 +70,11 @@ impl Monitors {
             quote(if secrets.contains(&at) { REDACTED } else { word }, &mut line);
         }
         line.push_str("\r\n");
-        for feed in &*self.feeds.lock() {
+        let feeds = self.feeds.lock();
+        for feed in &*feeds {
             let mut feed = feed.lock();
-            feed.has_overflowed |= feed.lines.len() + line.len() > MONITOR_BYTES_MAX;
+            // These copies count as a client's memory only once its connection has taken them.
+            feed.has_overflowed |= feed.lines.len() + line.len() > MONITOR_BYTES_MAX / feeds.len();
             if !feed.has_overflowed {
                 feed.lines.push_str(&line);
             }

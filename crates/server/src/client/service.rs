@@ -93,6 +93,7 @@ impl Service {
     ) -> Arc<Service> {
         let first_question = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
         let members = Arc::new(MemberQueries::new(core.clone(), settings.node, first_question));
+        core.subscribers().set_share(settings.client_memory_bytes_max);
         core.memory().set_share(settings.client_memory_bytes_max);
         let service = Arc::new(Service {
             admission: Admission::new(ADMITTED_BYTES_MAX, settings.request_timeout),

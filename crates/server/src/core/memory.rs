@@ -6,7 +6,8 @@
 //! - **Large replies** may be those of executed writes, so closing their connections loses data.
 //!   Above their limit, the threads that make replies [wait](Pacer) until clients have read some.
 //!   Only clients that read nothing, or too slowly, are evicted.
-//! - **Buffers** are everything else. Above their limit, connections are evicted at once.
+//! - **Buffers** are everything else. Near their limit, large requests [wait](Memory::wait_for_room)
+//!   to be read. Above it, connections are evicted at once.
 //!
 //! The cluster's [`Limits`] can't depend on one server's memory. So each limit is the clients'
 //! share of that memory, plus the largest reply or request that the cluster permits.
@@ -41,6 +42,10 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
+/// Maximum time for which the first upload in line waits. The memory may belong to clients that
+/// never release it, and only admitting the upload gets those evicted.
+const UPLOAD_WAIT_MAX: Duration = Duration::from_millis(500);
+
 /// Reply bytes that a thread may produce between checks of the limit.
 const UNPACED_BYTES_MAX: usize = 1 << 20;
 
@@ -56,6 +61,8 @@ pub(crate) struct Memory {
     /// The connections, except evicted ones.
     holders: Mutex<HashMap<u64, Arc<Holder>>>,
     last_holder: AtomicU64,
+    /// Held by the first upload that is waiting for room. The lock is fair.
+    uploads: tokio::sync::Mutex<()>,
     started: Instant,
 }
 
@@ -63,6 +70,8 @@ pub(crate) struct Memory {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
     pub(crate) buffers: usize,
+    /// The part of `buffers` that holds admitted requests.
+    pub(crate) requests: usize,
     /// The part of `buffers` that holds replies.
     pub(crate) small_replies: usize,
     pub(crate) large_replies: usize,
@@ -71,6 +80,7 @@ pub(crate) struct Usage {
 #[derive(Debug, Default)]
 struct Counters {
     buffers: AtomicUsize,
+    requests: AtomicUsize,
     small_replies: AtomicUsize,
     large_replies: AtomicUsize,
 }
@@ -134,6 +144,7 @@ impl Default for Memory {
             in_transit_bytes: AtomicUsize::new(0),
             holders: Mutex::default(),
             last_holder: AtomicU64::new(0),
+            uploads: tokio::sync::Mutex::default(),
             started: Instant::now(),
         }
     }
@@ -164,6 +175,22 @@ impl Memory {
             self.in_transit_bytes.fetch_add(bytes, Ordering::Relaxed);
             InTransit { memory: self.clone(), bytes }
         })
+    }
+
+    /// Whether a request of this size may be read without waiting.
+    pub(crate) fn admits_at_once(&self, bytes: usize) -> bool {
+        let (used, max) = (self.total.get(), self.buffer_bytes_max());
+        // Waiting helps only if other requests are about to free their memory.
+        used.buffers + bytes <= max / 4 * 3 || used.requests <= max / 16
+    }
+
+    /// Waits until a request of this size may be read. Count it with [`Share::set`] right away.
+    pub(crate) async fn wait_for_room(&self, bytes: usize) {
+        let _first = self.uploads.lock().await;
+        let deadline = Instant::now() + UPLOAD_WAIT_MAX;
+        while !self.admits_at_once(bytes) && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     fn share_bytes(&self) -> usize {
@@ -231,6 +258,7 @@ impl Counters {
     fn get(&self) -> Usage {
         Usage {
             buffers: self.buffers.load(Ordering::Relaxed),
+            requests: self.requests.load(Ordering::Relaxed),
             small_replies: self.small_replies.load(Ordering::Relaxed),
             large_replies: self.large_replies.load(Ordering::Relaxed),
         }
@@ -240,6 +268,7 @@ impl Counters {
     fn replace(&self, old: Usage, new: Usage) {
         for (counter, old, new) in [
             (&self.buffers, old.buffers, new.buffers),
+            (&self.requests, old.requests, new.requests),
             (&self.small_replies, old.small_replies, new.small_replies),
             (&self.large_replies, old.large_replies, new.large_replies),
         ] {
@@ -257,6 +286,7 @@ impl Share<'_> {
         holder.stalled_since.store(stalled_since, Ordering::Relaxed);
         let before = holder.usage.get();
         let change = usage.buffers.abs_diff(before.buffers)
+            + usage.requests.abs_diff(before.requests)
             + usage.small_replies.abs_diff(before.small_replies)
             + usage.large_replies.abs_diff(before.large_replies);
         if change < STEP_BYTES {

@@ -25,7 +25,7 @@ use pontoon_replica::{Answer, Ticket};
 use tokio::{
     runtime::{Builder, Handle},
     sync::{
-        Notify,
+        Notify, Semaphore,
         mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
         oneshot,
     },
@@ -41,6 +41,13 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Tasks that a busy thread runs before it polls its sockets again. (With tokio's default of 61,
 /// the median `PING` during a flood of `GET`s took 8 ms. With 16, it takes 3 ms.)
 const TASKS_PER_POLL: u32 = 16;
+
+/// Maximum number of new streams that start between two polls of the sockets.
+const ARRIVALS_MAX: usize = 64;
+
+/// Maximum number of connections that are woken at once. After an election, thousands get their
+/// answers together, and heartbeats would have to wait for all of them.
+const WOKEN_MAX: usize = 512;
 
 /// Answers on their way to connections, each with the id of its request.
 pub(crate) struct Answers<T> {
@@ -72,6 +79,7 @@ pub struct Reactor {
     pub(crate) counters: CommandCounters,
     /// Held by the task that [`Reactor::yield_to_others`] resumes next.
     yielding: tokio::sync::Mutex<()>,
+    arrivals: Semaphore,
 }
 
 impl Reactor {
@@ -85,6 +93,7 @@ impl Reactor {
             connections: Mutex::default(),
             counters: CommandCounters::default(),
             yielding: tokio::sync::Mutex::default(),
+            arrivals: Semaphore::new(ARRIVALS_MAX),
         });
         reactor.runtime.spawn(reactor.clone().run());
         reactor
@@ -96,19 +105,23 @@ impl Reactor {
         loop {
             self.work.notified().await;
             self.inbox.run_if_idle();
-            self.distribute_answers();
+            if !self.distribute_answers() {
+                self.work.notify_one();
+                tokio::task::yield_now().await;
+            }
         }
     }
 
-    /// Passes answers to their connections, in batches.
-    fn distribute_answers(&self) {
+    /// Passes answers to their connections, in batches. Returns false if some are left.
+    fn distribute_answers(&self) -> bool {
         let Answers { list: answers, in_transit } = std::mem::take(&mut *self.answers.lock());
         if answers.is_empty() {
-            return;
+            return true;
         }
         let connections = self.connections.lock();
         let mut answers = answers.into_iter();
-        while let rest @ [(first, _), ..] = answers.as_slice() {
+        for _ in 0..WOKEN_MAX {
+            let rest @ [(first, _), ..] = answers.as_slice() else { return true };
             let connection = connection_of(*first);
             let count = rest.iter().take_while(|(ticket, _)| connection_of(*ticket) == connection).count();
             let batch =
@@ -118,6 +131,11 @@ impl Reactor {
                 let _ = connection.send(Answers { list: batch, in_transit: in_transit.clone() });
             }
         }
+        drop(connections);
+        let mut left = self.answers.lock();
+        left.list.splice(..0, answers);
+        left.in_transit.extend(in_transit);
+        false
     }
 
     pub(crate) fn runtime(&self) -> &Handle {
@@ -166,6 +184,13 @@ impl Reactor {
 
     pub(crate) fn disconnect(&self, id: u32) {
         self.connections.lock().remove(&id);
+    }
+
+    /// Delays a new stream while many others are starting, so that taking over the clients of a
+    /// failed server doesn't silence this one.
+    pub(crate) async fn pace_arrival(&self) {
+        let _starting = self.arrivals.acquire().await;
+        tokio::task::yield_now().await;
     }
 
     /// Pauses a task that has run for a while, so that other tasks of this thread can run. Only one

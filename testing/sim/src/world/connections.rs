@@ -207,7 +207,7 @@ impl State {
                 return Action::Task(Task::new(|state: &mut State, wakeup| {
                     let State { topology, proxy, subscription, transaction, tracking, .. } = state;
                     let proxy = proxy.as_mut().expect("the proxy has begun");
-                    let messages = proxy.messages(subscription, wakeup.waker, Protocol::Resp2, 0);
+                    let messages = proxy.messages(subscription, wakeup.waker, Protocol::Resp2);
                     let state = proxy.state(
                         Vec::new(),
                         Protocol::Resp2,

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use pontoon_kv::{Audience, Index, Message};
 use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
-use super::{Mailbox, Subscribers, crosses_shards, distribute};
+use super::{Delivery, Mailbox, Subscribers, crosses_shards, distribute};
 use crate::protocol::Position;
 
 /// The sending end of a feed, which closes when dropped.
@@ -48,10 +48,10 @@ impl Feed {
     pub fn open(subscribers: Arc<Subscribers>, after: Option<Position>) -> Option<Feed> {
         let (backlog, mailbox) = (subscribers.backlog.lock(), Arc::<Mailbox>::default());
         if let Some(position) = after {
-            for message in
-                backlog.after(position, false)?.filter(|message| message.audience == Audience::Channel)
+            for delivery in
+                backlog.after(position, false)?.filter(|missed| missed.message.audience == Audience::Channel)
             {
-                mailbox.push((None, message.clone()));
+                mailbox.push(delivery);
             }
         }
         subscribers.change_feeds(|feeds| feeds.push(mailbox.clone()));
@@ -67,8 +67,8 @@ impl Feed {
     /// Fails with the reason if the feed has lost messages.
     pub fn take(&self, waker: &Waker) -> Result<(Vec<Arc<Message>>, Position), &'static str> {
         let backlog = self.subscribers.backlog.lock();
-        let deliveries = self.mailbox.take(waker)?;
-        Ok((deliveries.into_iter().map(|(_, message)| message).collect(), backlog.end))
+        let deliveries = self.mailbox.state.lock().take(waker, usize::MAX, |_| true)?;
+        Ok((deliveries.iter().map(|delivery| delivery.message.clone()).collect(), backlog.end))
     }
 }
 
@@ -89,7 +89,10 @@ impl Subscribers {
     pub fn deliver_foreign(&self, channel: &[u8], text: &[u8]) {
         let [channel, text] = [channel, text].map(Bytes::copy_from_slice);
         let message = Message { index: Index(0), audience: Audience::Channel, channel, text };
-        distribute(&self.mailboxes.read(), &Arc::new(message), |mailbox| mailbox.is_for_all_shards);
+        let (mailboxes, delivery) =
+            (self.mailboxes.read(), Delivery::new(&message, Position::default(), &self.ledger));
+        distribute(&mailboxes, &delivery, |mailbox| mailbox.is_for_all_shards);
+        self.limit_memory(&mailboxes);
     }
 
     /// Disconnects the subscribers that may have missed messages of another shard.
@@ -104,10 +107,10 @@ impl Subscribers {
     }
 
     /// Passes a message of the log on. The caller holds the backlog's lock.
-    pub(super) fn feed(&self, message: &Arc<Message>) {
-        if message.audience == Audience::Channel && self.has_feeds.load(Ordering::Relaxed) {
+    pub(super) fn feed(&self, delivery: &Arc<Delivery>) {
+        if delivery.message.audience == Audience::Channel && self.has_feeds.load(Ordering::Relaxed) {
             for feed in self.feeds.lock().iter() {
-                feed.push((None, message.clone()));
+                feed.push(delivery);
             }
         }
     }

@@ -97,7 +97,7 @@ fn describe_subscriber(state: &mut ConnectionState, wakeup: pontoon_connection::
     let (Some(proxy), Some(subscription)) = (&mut state.proxy, &state.subscription) else {
         unreachable!("no request runs between the creation of a task and its end")
     };
-    match proxy.messages(subscription, wakeup.waker, state.protocol, 0) {
+    match proxy.messages(subscription, wakeup.waker, state.protocol) {
         Ok(messages) => Progress::Notices(messages.into_iter().chain([describe(state)]).collect()),
         Err(reason) => Progress::Disconnect(reason),
     }

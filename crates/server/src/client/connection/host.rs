@@ -8,6 +8,7 @@ use std::{
 
 use pontoon_connection::{
     Host, RequestTimer,
+    notify::Portion,
     protocol::Status,
     pubsub,
     reply::Outcome,
@@ -127,16 +128,12 @@ impl Host for ServerHost<'_> {
         self.state.subscription.as_ref().is_some_and(|subscription| subscription.has_messages())
     }
 
-    fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str> {
+    fn encode_messages(&mut self, waker: &Waker, portion: Portion) -> Result<(), &'static str> {
         let (state, output) = (&mut self.state, &mut self.output);
         if let Some(subscription) = state.subscription.as_mut().filter(|own| !own.is_settling()) {
             match &mut state.proxy {
-                None => pubsub::encode_messages(subscription, waker, state.protocol, output, Output::len)?,
-                Some(proxy) => {
-                    if let Some(notice) = proxy.messages(subscription, waker, state.protocol, output.len())? {
-                        notice.encode(output);
-                    }
-                }
+                None => pubsub::encode_messages(subscription, waker, state.protocol, portion, output)?,
+                Some(proxy) => proxy.encode_messages(subscription, waker, state.protocol, portion, output)?,
             }
         }
         if let Some(monitor) = &state.monitor {

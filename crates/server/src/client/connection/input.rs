@@ -5,6 +5,8 @@ use pontoon_connection::protocol::ENVELOPE_WORDS_MAX;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
 
+use super::upload::UPLOAD_BYTES_MIN;
+
 const READ_BYTES_MIN: usize = 4 << 10;
 /// Size of the largest read. Reads grow while they fill the buffer.
 const READ_BYTES_MAX: usize = 256 << 10;
@@ -69,7 +71,11 @@ impl Input {
         {
             self.buffer = BytesMut::new();
         }
-        if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 2 {
+        let (len, capacity) = (self.buffer.len(), self.buffer.capacity());
+        // The rest of a long argument may already have its room.
+        if capacity - len < self.read_bytes / 2
+            && !(len.max(UPLOAD_BYTES_MIN)..capacity).contains(&self.incomplete_bytes().0)
+        {
             self.buffer.reserve(self.read_bytes);
         }
     }
@@ -81,6 +87,24 @@ impl Input {
         let is_full = self.buffer.len() == self.buffer.capacity();
         let next = if is_full { self.read_bytes * 2 } else { bytes.next_power_of_two() };
         self.read_bytes = next.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+    }
+
+    /// See [`RequestParser::incomplete_bytes`].
+    pub(crate) fn incomplete_bytes(&self) -> (usize, usize) {
+        self.parser.incomplete_bytes()
+    }
+
+    /// Makes room for the known part of the incomplete request, so that the buffer needn't double.
+    pub(crate) fn reserve_request(&mut self) {
+        self.buffer.reserve((self.incomplete_bytes().0 + READ_BYTES_MIN).saturating_sub(self.buffer.len()));
+    }
+
+    /// Frees the buffer's spare room, and starts over with small reads.
+    pub(crate) fn shrink(&mut self) {
+        self.read_bytes = READ_BYTES_MIN;
+        if self.buffer.len() <= READ_BYTES_MAX {
+            self.buffer = BytesMut::from(&self.buffer[..]);
+        }
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -34,7 +34,7 @@ impl Connection<'_> {
                     }
                 }
                 Next::Turn => self.yield_to_others().await,
-                Next::Progress => break Next::Progress,
+                Next::Progress | Next::Messages => break Next::Progress,
             }
         };
         self.machine.end_refusal();

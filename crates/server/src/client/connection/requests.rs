@@ -58,8 +58,16 @@ impl Connection<'_> {
                 self.machine.dismiss();
                 continue;
             }
+            if let Some(subscription) = &self.host.state.subscription
+                && !self.input.buffer.is_empty()
+                && !self.machine.refuses_pipeline()
+                && !subscription.admits_request()
+            {
+                break Next::Messages;
+            }
             match self.input.next_request() {
                 Ok(Some((parsed, bytes))) => {
+                    self.end_upload(bytes);
                     commands += 1;
                     self.host.state.on_request(bytes + self.input.buffer.len());
                     self.on_request(parsed, now);
@@ -67,7 +75,9 @@ impl Connection<'_> {
                 }
                 Ok(None) if self.input.has_ended => self.machine.close(),
                 Ok(None) if self.machine.on_input_drained() => {}
-                Ok(None) => break Next::Bytes,
+                // A wait would outlast the refusal, and the rest of the pipeline would then run.
+                Ok(None) if self.machine.refuses_pipeline() => break Next::Bytes,
+                Ok(None) => break self.admit_upload(),
                 Err(error) => {
                     self.machine.reply(reply::error(format_args!("ERR {error}")), &mut self.host);
                     self.machine.dismiss();
@@ -199,19 +209,25 @@ impl Connection<'_> {
     /// Reports the connection's memory to the limit for all clients, and returns it in bytes.
     fn count_memory(&mut self) -> usize {
         let state = &self.host.state;
-        let bytes = self.input.bytes()
+        let shared = state.subscription.as_ref().map_or(0, |subscription| subscription.batch_bytes());
+        let output = self.host.output.len().saturating_sub(shared);
+        let bytes = self.input.bytes().max(self.upload.reserved_bytes())
             + self.machine.bytes()
-            + self.host.output.len()
+            + output
             + state.transaction.bytes() as usize
             + state.tracking.bytes()
             + state.subscription.as_ref().map_or(0, |subscription| subscription.bytes());
-        let replies = self.machine.reply_bytes() + self.host.output.len();
-        let large_replies = self.large_reply_bytes.min(replies);
-        self.large_reply_bytes = large_replies;
-        let small_output = self.host.output.len().saturating_sub(large_replies);
-        let elsewhere =
-            large_replies + self.multiplexed.as_ref().map_or(0, |own| own.exempt_bytes(small_output));
-        let usage = Usage { buffers: bytes - elsewhere, small_replies: replies - elsewhere, large_replies };
+        let replies = self.machine.reply_bytes() + output;
+        self.large_reply_bytes = self.large_reply_bytes.min(replies);
+        let small_output = output.saturating_sub(self.large_reply_bytes);
+        let large_replies = self.large_reply_bytes
+            + self.multiplexed.as_ref().map_or(0, |own| own.queued_bytes(small_output));
+        let usage = Usage {
+            buffers: bytes - large_replies,
+            requests: self.upload.reserved_bytes() + self.machine.bytes() - self.machine.reply_bytes(),
+            small_replies: replies - large_replies,
+            large_replies,
+        };
         self.memory.set(usage, self.host.output.stalled_since(), &self.input.limits);
         self.in_transit.clear();
         bytes

@@ -22,7 +22,7 @@ use tokio::{
     time::Instant,
 };
 
-use super::{Connection, evicted};
+use super::{Connection, Upload, evicted};
 use crate::{
     client::state::permissions,
     core::{Notice, memory::Evicted},
@@ -122,7 +122,11 @@ impl Connection<'_> {
                     self.host.service.statistics.evicted_clients.fetch_add(1, Ordering::Relaxed);
                     self.host.on_disconnect(&evicted.to_string());
                     self.input.buffer = Default::default();
-                    self.machine.close_abruptly();
+                    self.upload = Upload::None;
+                    match &self.multiplexed {
+                        Some(own) if own.stream.has_pool() => self.machine.evict(),
+                        _ => self.machine.close_abruptly(),
+                    }
                 }
                 Signal::Replaced if self.unauthenticated.is_some() => return Err(evicted()),
                 Signal::Replaced => {}

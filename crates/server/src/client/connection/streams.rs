@@ -71,9 +71,9 @@ impl Multiplexed<'_> {
         self.origin.unauthenticated.lock().take();
     }
 
-    /// The part of the unsent output that doesn't count as the client's memory. A socket's buffer
+    /// The part of the unsent output that is paced like a large reply. A socket's buffer
     /// would have taken a small reply, but on a busy transport it has to wait for its turn.
-    pub(super) fn exempt_bytes(&self, output_bytes: usize) -> usize {
+    pub(super) fn queued_bytes(&self, output_bytes: usize) -> usize {
         const NEGLIGIBLE_BYTES: usize = 4 << 10;
         let is_in_line = output_bytes > NEGLIGIBLE_BYTES && self.login.is_some() && self.stream.has_credit();
         if is_in_line { output_bytes.min(LARGE_REPLY_BYTES) } else { 0 }
@@ -170,6 +170,7 @@ impl Origin {
     }
 
     async fn serve_stream(self: Arc<Origin>, stream: Stream, admitted: Admitted) {
+        self.reactor.pace_arrival().await;
         let Admitted { place: _place, client, unauthenticated, core } = admitted;
         let mut connection = Connection::new(&self.service, core, &client, unauthenticated);
         let own = connection.multiplexed.insert(Multiplexed { stream: &stream, origin: &self, login: None });

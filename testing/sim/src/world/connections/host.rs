@@ -2,9 +2,9 @@
 
 use std::{task::Waker, time::Duration};
 
-use bytes::BytesMut;
 use pontoon_connection::{
     Host,
+    notify::Portion,
     protocol::Status,
     pubsub,
     tracking::{Recipient, Tracking},
@@ -63,16 +63,16 @@ impl Host for SimHost {
         self.state.subscription.has_messages()
     }
 
-    fn encode_messages(&mut self, waker: &Waker) -> Result<(), &'static str> {
+    fn encode_messages(&mut self, waker: &Waker, portion: Portion) -> Result<(), &'static str> {
         let (subscription, output) = (&mut self.state.subscription, &mut self.output);
         match &mut self.state.proxy {
-            _ if subscription.is_settling() => {}
-            None => pubsub::encode_messages(subscription, waker, Protocol::Resp2, output, BytesMut::len)?,
-            Some(proxy) => {
-                if let Some(notice) = proxy.messages(subscription, waker, Protocol::Resp2, 0)? {
-                    notice.encode(output);
-                }
-            }
+            _ if subscription.is_settling() => return Ok(()),
+            None => pubsub::encode_messages(subscription, waker, Protocol::Resp2, portion, output)?,
+            Some(proxy) => proxy.encode_messages(subscription, waker, Protocol::Resp2, portion, output)?,
+        }
+        // A real connection runs again after each write.
+        if subscription.has_messages() {
+            waker.wake_by_ref();
         }
         Ok(())
     }

@@ -1,0 +1,62 @@
+//! Reserves the memory of a large request before reading it.
+//!
+//! Without this, a burst of uploads would fill the memory with halves of requests, and none could
+//! finish. A connection that is waiting reads nothing, so TCP or its stream's credit holds the
+//! client back. Short requests, such as heartbeats, never wait.
+
+use std::{future::pending, pin::Pin};
+
+use super::{Connection, Next};
+
+/// Shorter requests need no reservation.
+pub(super) const UPLOAD_BYTES_MIN: usize = 16 << 10;
+
+/// The admission of the request that is arriving.
+pub(super) enum Upload<'a> {
+    None,
+    Waiting(Pin<Box<dyn Future<Output = ()> + Send + 'a>>),
+    /// This many bytes are reserved. A request that outgrows them doesn't wait again, because
+    /// connections that wait while holding memory could deadlock.
+    Admitted(usize),
+}
+
+impl Upload<'_> {
+    pub(super) fn reserved_bytes(&self) -> usize {
+        if let Upload::Admitted(bytes) = self { *bytes } else { 0 }
+    }
+
+    /// Resolves when a waiting request has its turn. Call [`Connection::begin_upload`] next.
+    pub(super) async fn turn(&mut self) {
+        if let Upload::Waiting(turn) = self { turn.await } else { pending().await }
+    }
+}
+
+impl Connection<'_> {
+    /// Decides whether to read more of an incomplete request.
+    pub(super) fn admit_upload(&mut self) -> Next {
+        if let (Upload::None, (UPLOAD_BYTES_MIN.., bytes)) = (&self.upload, self.input.incomplete_bytes()) {
+            let memory = self.host.service.core.memory();
+            if memory.admits_at_once(bytes) {
+                self.begin_upload();
+            } else {
+                self.input.shrink();
+                self.upload = Upload::Waiting(Box::pin(memory.wait_for_room(bytes)));
+            }
+        }
+        if matches!(self.upload, Upload::Waiting(_)) { Next::Progress } else { Next::Bytes }
+    }
+
+    pub(super) fn begin_upload(&mut self) {
+        self.upload = Upload::Admitted(self.input.incomplete_bytes().1);
+        self.input.reserve_request();
+    }
+
+    /// Ends the reservation of a request that has been parsed. From now on, the pipeline counts it.
+    pub(super) fn end_upload(&mut self, request_bytes: usize) {
+        self.upload = Upload::None;
+        // With a large buffer, the next request would arrive before it could be admitted.
+        if request_bytes >= UPLOAD_BYTES_MIN && !self.memory.is_ample() {
+            self.input.shrink();
+        }
+    }
+}
