@@ -108,6 +108,7 @@ impl Scenario {
         setup.idioms.queues = *rng.pick(&[0, 0, 10, 30]);
         setup.config.member_check_ticks = *rng.pick(&[4, 10, 40]);
         setup.config.check_range_bytes = [2 << 10, 16 << 10, 128 << 10][(seed % 3) as usize];
+        setup.upgrades = seed % 5 == 4;
         let swarm = rng.chance(0.5);
         // The rate of the cluster clock can be checked only if all other clocks are right.
         if faults.kinds.contains(&FaultKind::WrongClock) && rng.chance(0.6) {

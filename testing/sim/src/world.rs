@@ -106,6 +106,8 @@ pub struct Setup {
     pub unreliable: bool,
     /// Probability that a lost request arrives seconds later.
     pub late_requests: f64,
+    /// Whether each server supports only feature level 1 until its first restart.
+    pub upgrades: bool,
     /// Range of the time that a disk needs for a sync, in microseconds.
     pub sync_us: (u64, u64),
     /// Whether there is an intruder: a client that sends arbitrary commands, and requests in
@@ -134,6 +136,7 @@ impl Setup {
             links: Links::GOOD,
             unreliable: false,
             late_requests: 0.0,
+            upgrades: false,
             intruder: false,
             idioms: Idioms::default(),
             sync_us: (100, 2 * MS),

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_connection::notify::{Notifier, Reporter};
-use pontoon_kv::{Addresses, DirectoryId, Limits, Machine, MemStore, Members, NodeId, Store};
+use pontoon_kv::{Addresses, DirectoryId, Levels, Limits, Machine, MemStore, Members, NodeId, Store};
 use pontoon_replica::{
     Config, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket, Topology,
 };
@@ -229,6 +229,11 @@ impl World {
             addresses: node.addresses.clone(),
             seed,
             limits: node.limits,
+            levels: if self.setup.upgrades && node.incarnation == 0 {
+                Levels::default()
+            } else {
+                Levels::KNOWN
+            },
             ..self.setup.config.clone()
         };
         let members = machine.members().clone();

@@ -240,6 +240,20 @@ impl World {
         self.history.on_clock(shard, clock.0);
         self.input(server, Input::Applied { index, outcomes, next_work, slow_steps });
         self.check_consistency(server);
+        self.upgrade_if_ready(server);
+    }
+
+    /// Raises the feature level as an operator would, once all servers have the new binary.
+    fn upgrade_if_ready(&mut self, server: Server) {
+        if self.setup.upgrades
+            && self.is_up(server)
+            && self.nodes[server].incarnation > 1
+            && let Some((level, unaware)) = self.nodes[server].running().machine.members().next_level()
+            && unaware.is_empty()
+        {
+            self.counts.add("upgrades proposed", 1);
+            self.input(server, Input::Propose(Change::RaiseLevel { level }));
+        }
     }
 
     /// Hashes a key range if a round has begun. No run plants a difference that only the servers
