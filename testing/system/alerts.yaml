@@ -134,3 +134,13 @@ tests:
           - { labels: '{alertname="PontoonDatabaseFilling",database="0"}', value: 1 }
           - { labels: '{alertname="PontoonDatabaseFilling",database="2"}', value: 1 }
           - { labels: '{alertname="PontoonDatabaseFull",database="2"}', value: 1 }
+  - name: a mismatch that only one server has applied yet
+    interval: 10s
+    input_series:
+      - { series: 'pontoon_diverged_members{job="pontoon",instance="1"}', values: 1x6 }
+      - { series: 'pontoon_diverged_members{job="pontoon",instance="2"}', values: 0x6 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing",alertname="PontoonDiverged"})
+        eval_time: 1m
+        exp_samples:
+          - { labels: "{}", value: 1 }

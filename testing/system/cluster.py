@@ -275,7 +275,7 @@ class Cluster(Programs):
         self.binary, self.port, self.flags, self.password = binary, port, flags, password
         self.environment = {**os.environ, **({"PONTOON_PASSWORD": password} if password else {})}
         self.processes, self.supervisor = {}, None
-        self.had_several_servers, self.skip_reason = False, None
+        self.had_several_servers, self.skip_reason, self.plants_difference = False, None, False
         # How many times the test and its clients send SIGKILL to a server of `pontoon up`.
         self.expected_kills = 0
 
@@ -294,6 +294,8 @@ class Cluster(Programs):
             # Once a server responds, `pontoon up` has reported all of its deaths.
             for server in self.servers():
                 eventually(lambda: self.check_crashes() or self.call(server, "PING"))
+        alarms = [log.name for log in self.logs() if "the replicas have diverged" in log.read_text(errors="replace")]
+        assert self.plants_difference or not alarms, f"the replicas have diverged: see {alarms}"
         if self.skip_reason:
             progress(f"not comparing digests: {self.skip_reason}")
         elif self.supervisor or self.had_several_servers:

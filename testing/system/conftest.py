@@ -34,8 +34,11 @@ def pytest_pyfunc_call(pyfuncitem):
 
 
 @pytest.fixture
-def new_cluster(pontoon, teardown):
+def new_cluster(pontoon, teardown, request, monkeypatch):
     """Creates clusters with the given server flags, and checks them for crashes and divergence at teardown."""
+    if not any(map(request.node.get_closest_marker, ["nightly", "release"])):
+        # At the default rate, a short test would end before the first comparison.
+        monkeypatch.setenv("PONTOON_CONSISTENCY_CHECK_RATE", "128MiB")
     ports = itertools.count(PORT, 100)
     return lambda *flags, kind=Cluster, **options: teardown.enter_context(kind(pontoon, next(ports), *flags, **options))
 

@@ -10,6 +10,7 @@ mod clients_of_members;
 mod cluster_mode;
 mod command_table;
 mod compatibility;
+mod consistency;
 mod console;
 mod corrupt_keys;
 mod corruption;

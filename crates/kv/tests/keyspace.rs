@@ -23,6 +23,7 @@ fn keys_are_counted_in_each_database() {
         average_ttl_ms: 1900,
         expiring_hashes: 0,
         bytes: 198,
+        persistent_bytes: 66,
     };
     assert_eq!(counted(&group), [first]);
     assert_eq!(group.machine.expired_keys(), 1);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_kv::{
     Command, Database, DiskSpace, Entry,
     EvictionPolicy::{self, AllKeys, NoEviction},
-    Outcome, Proposals, Proposer, Quota, Reader, Reply, SplitStep, sole_key, verify,
+    Limits, Outcome, Proposals, Proposer, Quota, Reader, Reply, SplitStep, sole_key, verify,
 };
 use pontoon_resp::{ErrorCode, cluster::SlotRange};
 
@@ -369,4 +369,19 @@ fn a_shard_is_not_charged_for_the_keys_that_it_has_lost() {
         sizes.push((whole, size(&group, 9) - 68));
     }
     assert_eq!(sizes[0].1 + sizes[1].1, sizes[0].0);
+}
+
+#[test]
+fn a_volatile_cache_that_cannot_evict_enough_refuses_writes() {
+    let mut limits = Limits::DEFAULT;
+    limits.quotas.set(Database::FIRST, Quota { bytes_max: 10_000, policy: EvictionPolicy::Volatile });
+    let mut group = Group::with(limits);
+    let is_refused = |reply| matches!(reply, Reply::Error(error) if error.starts_with("OOM "));
+    group.run("SET item v EX 100");
+    group.run(&format!("SADD tags {}", "t".repeat(20_000)));
+    assert!(is_refused(group.run("SET next v EX 100")));
+    assert_eq!(group.run("EXPIRE tags 100"), Reply::Integer(1));
+    assert_eq!(group.run("SET next v EX 100"), Reply::Ok);
+    group.run("PERSIST tags");
+    assert!(is_refused(group.run("SET last v EX 100")));
 }

@@ -195,3 +195,17 @@ fn a_second_attempt_adds_little_slow_work_to_the_log() {
         assert_eq!(count(&follower), Reply::Bytes(executed.into()));
     }
 }
+
+#[test]
+fn a_change_of_settings_gets_through_a_stalled_replica() {
+    let mut member = Script::leader(1);
+    member.applies_nothing = true;
+    member.client(1, "INCR n");
+    member.pass(config().request_timeout_ticks);
+    let settings = vec![("write-steps-max".into(), "8000000".into())];
+    let change = Request::Change(pontoon_kv::Change::Set { settings });
+    member.replica.step(Input::Request(pontoon_replica::Ticket(2), change));
+    member.pass(2 * config().request_timeout_ticks);
+    member.catch_up();
+    assert_eq!(member.machine.limits().write_steps_max, 8_000_000);
+}

@@ -53,3 +53,18 @@ fn an_election_does_not_inflate_the_archive_lag() {
     cluster.wait_until("the write counts as lag", || lag() > Some(0.0));
     assert!(lag() < Some(3_600.0), "{:?}", lag());
 }
+
+#[test]
+fn nothing_is_pruned_while_the_replicas_differ() {
+    let cluster = crate::consistency::diverged(2);
+    let archive = Archive::of(&cluster);
+    let _archiver = archive.start(&cluster, &["--retention", "2s", "--base-interval", "1s"]);
+    let (first, mut client) = (archive.objects("base").remove(0), cluster.connect(1));
+    cluster.wait_until("several bases have expired", || {
+        client.ask("INCR counter");
+        archive.objects("base").len() > 6
+    });
+    assert!(first.exists());
+    client.ask("SET key repaired");
+    cluster.wait_until("old objects are deleted", || !first.exists());
+}

@@ -8,9 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterTime, Command, ConfState, Database, Entry, FeatureLevel, Guard, Index,
-    Levels, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal, Reply, Seq,
-    SessionId, SessionKind, Store, StoreError, Term, WriteBatch, WriteId, WriteKind,
+    Applied, CallId, Change, ClusterTime, Command, ConfState, Database, DirectoryId, Entry, FeatureLevel,
+    Guard, Index, Levels, Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Reader, Refusal,
+    Reply, Seq, SessionId, SessionKind, Store, StoreError, Term, WriteBatch, WriteId, WriteKind,
 };
 pub use pontoon_random::{Rng, for_seeds};
 
@@ -60,6 +60,22 @@ impl Group {
     pub fn set_limits(&mut self, limits: Limits) {
         assert_eq!(self.apply_one(admin(limits.settings())), Outcome::Done);
         self.limits = Limits { level: self.limits.level, ..limits };
+    }
+
+    /// Announces the next feature level for all members, and tries to raise the level.
+    pub fn upgrade(&mut self) -> Outcome {
+        let level = self.machine.limits().level.next();
+        for node in members().voters {
+            let (directory, levels) =
+                (DirectoryId(node.0.into()), Levels { highest: level, ..Levels::KNOWN });
+            self.apply_one(propose(Change::Announce {
+                node,
+                directory,
+                addresses: Default::default(),
+                levels,
+            }));
+        }
+        self.apply_one(propose(Change::RaiseLevel { level }))
     }
 
     /// Builds the next entry from these proposals.
