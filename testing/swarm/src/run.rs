@@ -61,7 +61,9 @@ pub fn in_parallel<T>(cases: impl Iterator<Item = T> + Send, test: impl Fn(T) + 
 /// Whether the reply, or a part of it, is a limit error.
 pub fn exceeds_limit(reply: &Reply) -> bool {
     match reply {
-        Reply::Error(error) => error.contains("exceeds maximum allowed size"),
+        Reply::Error(error) => {
+            error.contains("exceeds maximum allowed size") || error == CommandError::SUSPENDED.text()
+        }
         Reply::Array(replies) => replies.iter().any(exceeds_limit),
         _ => false,
     }
@@ -197,9 +199,10 @@ impl Run {
             || self.generator.shape.target == Target::Fuzzer
             || self.generator.rng.chance(0.1)
             || self.is_undecided(command);
-        let full = FullDatabases::of(&self.machine);
+        let (full, long_keys) = (FullDatabases::of(&self.machine), self.long_keys(command));
         let reply = if is_logged { self.write(command) } else { self.read(command) };
         full.check(&self.machine, command, &reply);
+        assert!(self.long_keys(command) <= long_keys, "{command:?} has stored a key that is too long");
         self.refusals += u64::from(sizes::is_oom(&reply));
         (self.requests, self.commands) = (self.requests + 1, self.commands + command.parts().len() as u64);
         self.work += (command.bytes() + reply.bytes()) / 100;
@@ -226,6 +229,21 @@ impl Run {
             self.model.compare_all(&state);
         }
         reply
+    }
+
+    /// Counts the command's keys that exist in any database although they exceed the limit. Level 1
+    /// doesn't enforce that for all commands.
+    fn long_keys(&self, command: &Command) -> usize {
+        let limits = self.machine.limits();
+        let keys = command.parts().iter().flat_map(|part| part.spec().named_keys(part.args()));
+        let exists = |database, key: &Bytes| {
+            let exists =
+                Command::parse(database, &["EXISTS".into(), key.clone()]).expect("the command exists");
+            self.machine.read(&exists) == Ok(Reply::Integer(1))
+        };
+        keys.filter(|key| limits.level > FeatureLevel::FIRST && key.len() > limits.key_bytes_max as usize)
+            .map(|key| Database::all().filter(|database| exists(*database, key)).count())
+            .sum()
     }
 
     /// Returns the reply that the last request would have received if the limits had changed just

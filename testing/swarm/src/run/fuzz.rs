@@ -19,7 +19,7 @@ use std::{fmt, ops::AddAssign, sync::LazyLock};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Change, Command, Database, Limits, Machine, MemStore, Proposal, Reader, Reply,
+    Applied, Change, Command, CommandError, Database, Limits, Machine, MemStore, Proposal, Reader, Reply,
     fuzz::{free_all, user_change},
     rdb::{self, Malformed, Record, Version},
     registry::Categories,
@@ -147,6 +147,10 @@ fn start_with_low_budget() -> Run {
         ..Shape::draw(0, Target::Fuzzer)
     });
     Run::new(SHAPE.clone())
+}
+
+fn is_over_budget(reply: &Reply) -> bool {
+    [CommandError::TOO_MANY_STEPS, CommandError::SUSPENDED].map(Reply::from).contains(reply)
 }
 
 /// Checks that a second replica reaches the same state, and that all garbage can be freed.

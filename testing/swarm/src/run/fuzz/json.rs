@@ -2,9 +2,9 @@
 
 use std::sync::LazyLock;
 
-use pontoon_kv::{Command, CommandError, Database, Reply};
+use pontoon_kv::{Command, Database, Reply};
 
-use super::{Tally, check, finish, language::Language, parse, start_with_low_budget};
+use super::{Tally, check, finish, is_over_budget, language::Language, parse, start_with_low_budget};
 use crate::{Rng, Run};
 
 static LANGUAGE: LazyLock<Language> = LazyLock::new(|| Language::parse(include_str!("json.txt")));
@@ -36,7 +36,7 @@ pub fn json(data: &[u8]) -> Tally {
         let replies = [&small, &large].map(|command| check(run, command, Run::write));
         tally.count(&replies[0]);
         // The two layouts differ in their costs and sizes.
-        if replies.contains(&CommandError::TOO_MANY_STEPS.into()) || !small.name().starts_with("json.") {
+        if replies.iter().any(is_over_budget) || !small.name().starts_with("json.") {
             break;
         }
         assert_eq!(replies[0], replies[1], "{small:?}");
@@ -56,7 +56,7 @@ fn store(run: &mut Run, document: &[u8]) -> Reply {
     if reply == Reply::Ok {
         let Reply::Bytes(text) = get(run, Database::FIRST) else { panic!("the document is missing") };
         assert_eq!(parsed(&text).expect("the text is JSON"), parsed(document).expect("the input is JSON"));
-    } else if reply != CommandError::TOO_MANY_STEPS.into() {
+    } else if !is_over_budget(&reply) {
         assert_eq!(parsed(document), None, "{reply:?}");
     }
     reply

@@ -3,11 +3,11 @@
 use std::{collections::BTreeSet, sync::LazyLock};
 
 use bytes::Bytes;
-use pontoon_kv::{Command, CommandError, Database, Reply};
+use pontoon_kv::{Command, Database, Reply};
 use pontoon_search::{Analyzed, Posting, Row, Schema, Unmetered, Value, list};
 
 use super::{
-    Tally, check, finish,
+    Tally, check, finish, is_over_budget,
     language::{Language, corrupt},
     reports_bug, start_with_low_budget, trace,
 };
@@ -110,7 +110,7 @@ impl Fixture {
         }
         let batch = Command::parse(Database::FIRST, &batch).expect("the commands exist");
         let reply = self.run.write(&batch);
-        if reply == CommandError::TOO_MANY_STEPS.into() {
+        if is_over_budget(&reply) {
             return;
         }
         let Reply::Array(replies) = &reply else { panic!("{batch:?} gets {reply:?}") };
