@@ -12,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 /// Memory limit for a connection's pending invalidations, in bytes. Beyond it, they are collapsed
 /// into a single [`Invalidation::All`].
 const BYTES_MAX: usize = 1 << 20;
-/// The same limit for all connections together, since each may be tracking the same keys.
+/// Memory limit for all connections together, since each may be tracking the same keys.
 const TOTAL_BYTES_MAX: usize = 32 << 20;
 const KEY_OVERHEAD_BYTES: usize = 64;
 

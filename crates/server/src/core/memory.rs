@@ -6,8 +6,8 @@
 //! - **Large replies** may be those of executed writes, so closing their connections loses data.
 //!   Above their limit, the threads that make replies [wait](Pacer) until clients have read some.
 //!   Only clients that read nothing, or too slowly, are evicted.
-//! - **Buffers** are everything else. Near their limit, large requests [wait](Memory::wait_for_room)
-//!   to be read. Above it, connections are evicted at once.
+//! - **Buffers** are everything else. Near their limit, uploads [wait](Memory::wait_for_room).
+//!   Above it, connections are evicted at once.
 //!
 //! The cluster's [`Limits`] can't depend on one server's memory. So each limit is the clients'
 //! share of that memory, plus the largest reply or request that the cluster permits.
