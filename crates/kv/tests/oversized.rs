@@ -40,7 +40,8 @@ fn an_oversized_key_from_level_1_can_be_found_and_removed() {
     assert_eq!(call(&mut group, BYTES, "'EXPIRE', long, 10"), CommandError::RECORD_TOO_LARGE.into());
     for name in ["LLEN", "DEL"] {
         let request = command(&format!("{name} {}", "k".repeat(BYTES)));
-        request.check(&group.limits).unwrap();
+        request.check(&Limits::DEFAULT).expect_err("level 1 is frozen");
+        request.check(group.machine.limits()).unwrap();
         assert_eq!(group.execute(request), Reply::Integer(1));
     }
     snapshot(&group).unwrap();

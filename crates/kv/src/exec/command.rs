@@ -17,7 +17,7 @@ use super::{
     turn::{Claim, Turn},
 };
 use crate::{
-    CommandError, Database, Limits,
+    CommandError, Database, FeatureLevel, Limits,
     store::limits::{COMMAND_PARTS_MAX, LimitExceeded},
 };
 
@@ -330,7 +330,12 @@ impl Command {
     fn check_args(&self, limits: &Limits) -> Result<(), LimitExceeded> {
         let stores = self.spec.has(DENYOOM);
         // Keys and values from before a limit was lowered can still be read and removed.
-        let keys_max = if stores { limits.key_bytes_max } else { limits.argument_bytes_max() };
+        let keys_max = match stores {
+            true => limits.key_bytes_max,
+            // An import runs this check in the state machine.
+            false if limits.level < FeatureLevel::SEARCH => Limits::LARGEST.key_bytes_max,
+            false => limits.argument_bytes_max(),
+        };
         let others_max = match stores {
             _ if self.spec.has(TAKES_DUMP) => u32::MAX,
             true => limits.value_bytes_max,

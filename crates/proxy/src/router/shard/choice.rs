@@ -7,7 +7,11 @@ use std::time::Duration;
 
 use pontoon_connection::protocol::{Condition, Role};
 
-use super::{Counts, Route, RouteId, Shard, Trouble, latency::{Summary, WINDOW}, probe::Probe};
+use super::{
+    Counts, Route, RouteId, Shard, Trouble,
+    latency::{Summary, WINDOW},
+    probe::Probe,
+};
 use crate::timing::DOUBT_AFTER;
 
 /// How long another server must stay better. By then, all older samples have left the window.
@@ -107,7 +111,9 @@ fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
     let (own_reads, other_reads) = own.reads.summary.zip(other.reads.summary)?;
     let is_as_near = |other: Duration, own: Duration| other <= own + own / 8 + ZONE_MARGIN / 2;
     if is_farther(own, other) && other_reads.min <= own_reads.min + NOISE_MARGIN
- || has_always_been_farther(own_trips, other_trips) && other_reads.min + BEST_ZONE_MARGIN < own_reads.min {
+        || has_always_been_farther(own_trips, other_trips)
+            && other_reads.min + BEST_ZONE_MARGIN < own_reads.min
+    {
         Some(Trouble::Far)
     } else if other.role() != Some(Role::Leader) {
         None
@@ -118,8 +124,9 @@ fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
         // The leader has more work than a follower, so its queues must not count.
         let is_near_now =
             is_as_near(other_trips.floor, own_trips.min) && other_trips.min <= own_trips.min + NOISE_MARGIN;
-        let is_in_zone = is_as_near(other_trips.min_ever, own_trips.min_ever) && !has_always_been_farther(other_trips, own_trips);
- (is_near_now && is_in_zone).then_some(Trouble::Follower)
+        let is_in_zone = is_as_near(other_trips.min_ever, own_trips.min_ever)
+            && !has_always_been_farther(other_trips, own_trips);
+        (is_near_now && is_in_zone).then_some(Trouble::Follower)
     }
 }
 
