@@ -95,7 +95,7 @@ fn a_mismatch_lasts_until_its_suspects_agree_for_a_pass() {
         group.run("SET planted 0");
     }
     replicas.pass([Some("2"), None, Some("2")]);
-    assert_eq!(replicas.verdict().0, [1, 2, 3]);
+    assert_eq!(replicas.verdict().0, [2]);
     replicas.pass(SAME);
     assert_eq!(replicas.verdict(), (vec![], None));
 }
@@ -107,4 +107,14 @@ fn turning_the_check_off_dismisses_a_mismatch() {
     let group = &mut replicas.0[0];
     group.set_limits(Limits { check_rate: 0, ..group.limits });
     assert_eq!(group.machine.members().mismatch(), None);
+}
+
+#[test]
+fn a_returning_member_breaks_a_tie() {
+    let mut replicas = Replicas::with_values([0, 1, 0]);
+    replicas.pass([Some("2"), Some("2"), None]);
+    replicas.pass(SAME);
+    assert_eq!(replicas.verdict(), (vec![2], None));
+    replicas.pass(SAME);
+    assert_eq!(replicas.verdict(), (vec![2], Some(2)));
 }

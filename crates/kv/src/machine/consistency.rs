@@ -72,7 +72,7 @@ pub struct Consistency {
     pub last_pass: Option<Pass>,
     /// The member that must stop, and refuse to start again.
     pub quarantined: Option<NodeId>,
-    mismatch: Option<Mismatch>,
+    mismatch: Mismatch,
 }
 
 /// The comparison of one key range.
@@ -102,15 +102,15 @@ pub struct Pass {
     pub ended: ClusterTime,
     /// The members that have missed a round, for example because they were down.
     pub absent: Vec<NodeId>,
+    /// The members that have failed to agree with a quorum in a round.
+    differing: Vec<NodeId>,
 }
 
 /// Evidence that members hold different data.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Mismatch {
     /// The latest log entry at which the states differed.
     pub index: Index,
-    /// The time of that entry.
-    pub at: ClusterTime,
     /// The members that differed from a quorum. If no quorum agreed, all that took part.
     pub suspects: Vec<NodeId>,
 }
@@ -158,10 +158,10 @@ impl Round {
 }
 
 impl Members {
-    /// The unresolved mismatch, if there is one. It ends when all suspects have been removed or
-    /// have agreed for a whole pass. An operator can also dismiss it by turning the check off.
+    /// The unresolved mismatch, if there is one. A suspect is cleared when it has been removed, or
+    /// has agreed with a quorum for a whole pass. There is none while the check is turned off.
     pub fn mismatch(&self) -> Option<Mismatch> {
-        let mut mismatch = self.consistency.mismatch.clone()?;
+        let mut mismatch = self.consistency.mismatch.clone();
         mismatch.suspects.retain(|node| self.get(*node).is_some());
         (!mismatch.suspects.is_empty() && self.limits.check_rate > 0).then_some(mismatch)
     }
@@ -218,8 +218,7 @@ impl Consistency {
         let majority = digests.iter().find(|digest| membership.is_quorum(|node| agrees(node, digest)));
         let differs = |node| has_reported(node) && majority.is_none_or(|digest| !agrees(node, digest));
         if nodes.iter().any(|node| differs(*node)) {
-            let earlier = self.mismatch.take().map(|mismatch| mismatch.suspects).unwrap_or_default();
-            let suspects = select(nodes, |node| differs(node) || earlier.contains(&node));
+            let suspects = select(nodes, |node| differs(node) || self.mismatch.suspects.contains(&node));
             let is_uniform = digests.iter().all(|digest| digest.version == digests[0].version);
             if let [only] = suspects[..]
                 && is_uniform
@@ -227,16 +226,15 @@ impl Consistency {
             {
                 self.round.outlier = Some(only);
             }
-            self.mismatch = Some(Mismatch { index: self.round.index, at: self.round.began, suspects });
+            self.mismatch = Mismatch { index: self.round.index, suspects };
         }
         let pass = self.pass.get_or_insert_default();
         pass.ended = self.round.began;
         pass.absent = select(nodes, |node| !has_reported(node) || pass.absent.contains(&node));
+        pass.differing = select(nodes, |node| differs(node) || pass.differing.contains(&node));
         self.round.from = majority.unwrap_or(&digests[0]).next.clone();
         if self.round.from.is_empty() {
-            self.mismatch.take_if(|mismatch| {
-                mismatch.at < pass.began && !mismatch.suspects.iter().any(|node| pass.absent.contains(node))
-            });
+            self.mismatch.suspects.retain(|node| pass.differing.contains(node) || pass.absent.contains(node));
             self.last_pass = self.pass.take();
         }
     }

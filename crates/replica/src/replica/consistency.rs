@@ -36,12 +36,15 @@ impl Replica {
             return None;
         }
         let (round, now) = (&check.round, self.clock.now().0);
-        if round.outlier.is_some_and(|outlier| self.can_spare(outlier)) {
+        let patience_ms = PATIENCE_CHECKS * self.config.member_check_ticks * self.config.tick_ms;
+        // The members' versions may have changed since an older round.
+        if now < round.began.0 + 2 * patience_ms
+            && round.outlier.is_some_and(|outlier| self.can_spare(outlier))
+        {
             return Some(Step::Quarantine(round.index));
         }
         if round.is_open {
             let is_up = |node| node == self.config.node || self.leadership.is_responsive(node, self.now);
-            let patience_ms = PATIENCE_CHECKS * self.config.member_check_ticks * self.config.tick_ms;
             let is_waiting = self.members.iter().any(|(node, _)| round.awaits(node) && is_up(node));
             return (!is_waiting || now >= round.began.0 + patience_ms).then_some(Step::End(round.index));
         }

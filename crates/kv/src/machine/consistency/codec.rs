@@ -51,14 +51,20 @@ impl Encoding for Consistency {
         put_bytes(out, &round.from);
         put_list(out, &round.digests, put_digest);
         for pass in [pass, last_pass] {
-            put_finding(out, pass.as_ref().map(|pass| (pass.began.0, pass.ended, &pass.absent[..])));
+            out.push(pass.is_some().into());
+            if let Some(Pass { began, ended, absent, differing }) = pass {
+                put_varint(out, began.0);
+                put_varint(out, ended.0);
+                put_nodes(out, absent);
+                put_nodes(out, differing);
+            }
         }
-        put_finding(out, mismatch.as_ref().map(|found| (found.index.0, found.at, &found.suspects[..])));
+        put_varint(out, mismatch.index.0);
+        put_nodes(out, &mismatch.suspects);
     }
 
     fn read(from: &mut Decoder) -> Result<Consistency, DecodeError> {
         let node = |id| (id > 0).then_some(NodeId(id));
-        let pass = |began, ended, absent| Pass { began: ClusterTime(began), ended, absent };
         Ok(Consistency {
             quarantined: node(from.varint()?),
             round: Round {
@@ -70,13 +76,9 @@ impl Encoding for Consistency {
                 from: from.bytes()?,
                 digests: from.list(19, read_digest)?,
             },
-            pass: read_finding(from, pass)?,
-            last_pass: read_finding(from, pass)?,
-            mismatch: read_finding(from, |index, at, suspects| Mismatch {
-                index: Index(index),
-                at,
-                suspects,
-            })?,
+            pass: read_pass(from)?,
+            last_pass: read_pass(from)?,
+            mismatch: Mismatch { index: Index(from.varint()?), suspects: read_nodes(from)? },
         })
     }
 }
@@ -98,26 +100,18 @@ fn read_digest(from: &mut Decoder) -> Result<Digest, DecodeError> {
     })
 }
 
-/// Writes an optional pass or mismatch. Both consist of a number, a time and a list of members.
-fn put_finding(out: &mut Vec<u8>, finding: Option<(u64, ClusterTime, &[NodeId])>) {
-    out.push(finding.is_some().into());
-    if let Some((number, time, nodes)) = finding {
-        put_varint(out, number);
-        put_varint(out, time.0);
-        put_list(out, nodes, |out, node| put_varint(out, node.0));
-    }
-}
-
-fn read_finding<T>(
-    from: &mut Decoder,
-    make: fn(u64, ClusterTime, Vec<NodeId>) -> T,
-) -> Result<Option<T>, DecodeError> {
-    if !from.bool("is present")? {
+fn read_pass(from: &mut Decoder) -> Result<Option<Pass>, DecodeError> {
+    if !from.bool("has a pass")? {
         return Ok(None);
     }
-    Ok(Some(make(
-        from.varint()?,
-        ClusterTime(from.varint()?),
-        from.list(1, |from| from.varint().map(NodeId))?,
-    )))
+    let (began, ended) = (ClusterTime(from.varint()?), ClusterTime(from.varint()?));
+    Ok(Some(Pass { began, ended, absent: read_nodes(from)?, differing: read_nodes(from)? }))
+}
+
+fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
+    put_list(out, nodes, |out, node| put_varint(out, node.0));
+}
+
+fn read_nodes(from: &mut Decoder) -> Result<Vec<NodeId>, DecodeError> {
+    from.list(1, |from| from.varint().map(NodeId))
 }
