@@ -56,6 +56,10 @@ fn a_poll_works_again_once_its_backlog_is_gone() {
     assert_eq!(poll(&mut group, "stuck"), CommandError::SUSPENDED.into());
     group.idle(5000);
     assert_eq!(poll(&mut group, "stuck"), Reply::Integer(4));
+    // One success doesn't make up for the earlier failures.
+    group.run("SET stuck 1500");
+    poll(&mut group, "stuck");
+    assert_eq!(poll(&mut group, "stuck"), CommandError::SUSPENDED.into());
 }
 
 #[test]

@@ -135,7 +135,7 @@ impl Penalties {
             *budget = unused;
         }
         if is_due {
-            self.0[at].next_trial = ClusterTime(now.0 + rest_ms(trial_steps(limits), self.0.len()));
+            self.0[at].next_trial = ClusterTime(now.0 + rest_ms(trial_steps(limits), self.suspended(now)));
             self.save(state);
         }
         budget.refused_by = penalty.limit;
@@ -159,14 +159,10 @@ impl Penalties {
         // A transaction continues after one of its scripts has exceeded a budget.
         let has_failed = budget.is_undone
             || matches!(budget.refused_by, Some(Limit::WriteSteps | Limit::WriteMemory | Limit::ReplyBytes));
-        let mut pattern = Pattern::of(command);
         if !has_failed {
-            if let Some(at) = self.position(pattern) {
-                self.0.remove(at);
-                self.save(state);
-            }
             return;
         }
+        let mut pattern = Pattern::of(command);
         let earlier = self.find(pattern).map(|at| self.0.remove(at));
         if let Some(earlier) = earlier {
             pattern = earlier.pattern;
@@ -178,11 +174,15 @@ impl Penalties {
             self.0.remove(0);
         }
         let now = state.entry.now();
-        let rest_ms = rest_ms(steps.min(limits.write_steps_max.into()), self.0.len() + 1);
+        let rest_ms = rest_ms(steps.min(limits.write_steps_max.into()), self.suspended(now) + 1);
         let next_attempt = if earlier.is_some() { ClusterTime(now.0 + rest_ms) } else { now };
         let expiry = ClusterTime(next_attempt.0 + rest_ms);
         self.0.push(Penalty { pattern, limit: budget.refused_by, next_trial: now, next_attempt, expiry });
         self.save(state);
+    }
+
+    fn suspended(&self, now: ClusterTime) -> usize {
+        self.0.iter().filter(|penalty| now < penalty.next_attempt).count()
     }
 
     fn find(&self, pattern: Pattern) -> Option<usize> {

@@ -66,7 +66,7 @@ impl CommandError {
     /// The request keeps failing after a lot of work, so it gets only a small share of the time.
     pub const SUSPENDED: CommandError = CommandError::new(
         "ERR not executed: this request is suspended for a while, because it keeps exceeding a limit such as \
-         write-steps-max; shrink its backlog, or raise the limit that `pontoon doctor` names",
+         write-steps-max; send much less at once, or raise the limit that `pontoon doctor` names",
     );
     /// The command would use up the revisions or value ids of its log entry.
     pub const TOO_MANY_CHANGES: CommandError =
