@@ -119,12 +119,12 @@ impl RequestParser {
     }
 
     /// Returns the minimum and the expected length of the incomplete request in bytes, or zeros if
-    /// none is being buffered. The estimate assumes that the missing arguments are of average size.
+    /// none is being buffered. Missing arguments count as average ones, up to a limit.
     pub fn incomplete_bytes(&self) -> (usize, usize) {
         let State::Array(Array { left, at, bulk }) = self.state else { return (0, 0) };
         let (known, complete) = (at + bulk.unwrap_or(0), self.arguments.len());
         let expected = known.div_ceil(complete + 1).saturating_mul(complete + left);
-        (known, expected.min(self.limits.request_bytes_max))
+        (known, expected.min(2 * known + (1 << 20)).min(self.limits.request_bytes_max))
     }
 
     /// Consumes the first request in `buf`, skipping empty arrays and blank lines. Call this

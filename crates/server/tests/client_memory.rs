@@ -197,3 +197,18 @@ async fn a_burst_of_uploads_waits_instead_of_being_evicted() {
     });
     tokio::task::JoinSet::from_iter(uploads).join_all().await;
 }
+
+#[tokio::test]
+async fn an_abandoned_upload_loses_its_reservation() {
+    let server = Server::with(Settings { client_memory_bytes_max: 4 * MIB, ..settings() }, 1024).await;
+    answer_all(&server, Reply::Ok);
+    let _idle = server.send(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000000\r\n").await;
+    let request = [&b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$20000\r\n"[..], &[b'v'; 20_000], b"\r\n"].concat();
+    // If each of these waited for the idle client, they would take four minutes.
+    let uploads = async {
+        for _ in 0..500 {
+            assert_eq!(server.send(&request).await.stream.read_u8().await.unwrap(), b'+');
+        }
+    };
+    tokio::time::timeout(TIMEOUT, uploads).await.unwrap();
+}

@@ -265,7 +265,7 @@ impl<'a> Connection<'a> {
                 }
                 bytes = reader.read_buf(&mut self.input.buffer), if reads => self.on_read(bytes?),
                 permit = wait(host.large_write.as_mut().map(|(.., permit)| permit)) => self.on_permit(permit),
-                () = self.upload.turn() => self.begin_upload(),
+                () = self.upload.changed() => self.advance_upload(),
                 () = wait(host.delay.as_mut()) => self.host.delay = None,
                 () = self.woken.wait() => {}
                 () = &mut timer, if wake_at.is_some() => {}

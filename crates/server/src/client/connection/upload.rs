@@ -4,12 +4,18 @@
 //! finish. A connection that is waiting reads nothing, so TCP or its stream's credit holds the
 //! client back. Short requests, such as heartbeats, never wait.
 
-use std::{future::pending, pin::Pin};
+use std::{future::pending, pin::Pin, time::Duration};
+
+use tokio::time::{Sleep, sleep};
 
 use super::{Connection, Next};
 
 /// Shorter requests need no reservation.
 pub(super) const UPLOAD_BYTES_MIN: usize = 16 << 10;
+
+/// To keep its reservation, a client must send a [`LEASES_MAX`]th of it in each such period.
+const LEASE: Duration = Duration::from_millis(500);
+const LEASES_MAX: usize = 32;
 
 /// The admission of the request that is arriving.
 pub(super) enum Upload<'a> {
@@ -17,17 +23,27 @@ pub(super) enum Upload<'a> {
     Waiting(Pin<Box<dyn Future<Output = ()> + Send + 'a>>),
     /// This many bytes are reserved. A request that outgrows them doesn't wait again, because
     /// connections that wait while holding memory could deadlock.
-    Admitted(usize),
+    Admitted {
+        bytes: usize,
+        lease: Pin<Box<Sleep>>,
+        due_bytes: usize,
+    },
+    /// The request is arriving too slowly for others to wait for it, so it risks eviction instead.
+    Slow,
 }
 
 impl Upload<'_> {
     pub(super) fn reserved_bytes(&self) -> usize {
-        if let Upload::Admitted(bytes) = self { *bytes } else { 0 }
+        if let Upload::Admitted { bytes, .. } = self { *bytes } else { 0 }
     }
 
-    /// Resolves when a waiting request has its turn. Call [`Connection::begin_upload`] next.
-    pub(super) async fn turn(&mut self) {
-        if let Upload::Waiting(turn) = self { turn.await } else { pending().await }
+    /// Resolves when a wait or a lease ends. Call [`Connection::advance_upload`] next.
+    pub(super) async fn changed(&mut self) {
+        match self {
+            Upload::Waiting(turn) => turn.await,
+            Upload::Admitted { lease, .. } => lease.await,
+            Upload::None | Upload::Slow => pending().await,
+        }
     }
 }
 
@@ -37,7 +53,7 @@ impl Connection<'_> {
         if let (Upload::None, (UPLOAD_BYTES_MIN.., bytes)) = (&self.upload, self.input.incomplete_bytes()) {
             let memory = self.host.service.core.memory();
             if memory.admits_at_once(bytes) {
-                self.begin_upload();
+                self.advance_upload();
             } else {
                 self.input.shrink();
                 self.upload = Upload::Waiting(Box::pin(memory.wait_for_room(bytes)));
@@ -46,8 +62,15 @@ impl Connection<'_> {
         if matches!(self.upload, Upload::Waiting(_)) { Next::Progress } else { Next::Bytes }
     }
 
-    pub(super) fn begin_upload(&mut self) {
-        self.upload = Upload::Admitted(self.input.incomplete_bytes().1);
+    /// Admits the request, or reviews its reservation.
+    pub(super) fn advance_upload(&mut self) {
+        let (received, bytes) = (self.input.buffer.len(), self.input.incomplete_bytes().1);
+        if matches!(self.upload, Upload::Admitted { due_bytes, .. } if received < due_bytes) {
+            self.upload = Upload::Slow;
+            return self.input.shrink();
+        }
+        let due_bytes = received + bytes / LEASES_MAX;
+        self.upload = Upload::Admitted { bytes, lease: Box::pin(sleep(LEASE)), due_bytes };
         self.input.reserve_request();
     }
 
