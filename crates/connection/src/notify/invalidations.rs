@@ -71,7 +71,7 @@ impl Mailbox {
             state.waker.iter().for_each(Waker::wake_by_ref);
         }
         state.bytes += invalidation.bytes();
-        match state.bytes > BYTES_MAX.min(TOTAL_BYTES_MAX / clients) {
+        match state.bytes > (TOTAL_BYTES_MAX / clients).clamp(BYTES_MAX / 64, BYTES_MAX) {
             true => state.invalidations = vec![Invalidation::All],
             false => state.invalidations.push(invalidation),
         }
