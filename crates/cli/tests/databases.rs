@@ -96,9 +96,9 @@ fn all_tools_report_the_same_sizes_and_evictions() {
     overfill_cache(&mut client);
     let expected = json!([
         { "number": 0, "keys": 1, "bytes": 1_048_576, "bytes_max": 1_048_576,
-          "eviction": "noeviction", "evicted_keys": 0, "is_full": true },
+          "eviction": "noeviction", "evicted_keys": 0, "is_full": true, "persistent_bytes": 1_048_576 },
         { "number": 1, "keys": 10, "bytes": 1_000_000, "bytes_max": 1_048_576,
-          "eviction": "allkeys", "evicted_keys": 5, "is_full": false },
+          "eviction": "allkeys", "evicted_keys": 5, "is_full": false, "persistent_bytes": 1_000_000 },
     ]);
     wait_until("the console has the sizes", || get_json(&cluster, "/api/overview")["databases"] == expected);
     let status: Json = serde_json::from_str(&cluster.run(&["status", "--json"]).stdout).unwrap();
