@@ -234,7 +234,7 @@ impl<'a> Connection<'a> {
             if let Some(end) = self.machine.end(&self.host) {
                 break end;
             }
-            if self.time_slice.is_over() {
+            if self.time_slice.must_yield(next == Next::Turn) {
                 self.yield_to_others().await;
             }
             let is_blocked = self.machine.is_blocked();
