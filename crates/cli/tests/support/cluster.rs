@@ -376,8 +376,17 @@ impl Cluster {
     /// Waits until the running replicas of each shard have applied the same entries, and compares
     /// their states. Returns one digest per shard.
     pub fn assert_states_equal(&self) -> Vec<Digest> {
-        let ports: Vec<u16> = self.running().into_iter().map(|id| self.port(id)).collect();
-        digests::compare(&ports, self.password).unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
+        // A removed server closes its port, possibly while we are waiting.
+        let is_member = |id: &usize| {
+            !self
+                .log(*id)
+                .lines()
+                .rev()
+                .take_while(|line| !line.contains(" recovered "))
+                .any(|line| line.contains("this server was removed"))
+        };
+        let ports = || self.running().into_iter().filter(is_member).map(|id| self.port(id)).collect();
+        digests::compare(ports, self.password).unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
     }
 
     pub fn log(&self, id: usize) -> String {

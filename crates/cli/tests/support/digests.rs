@@ -17,14 +17,14 @@ pub struct Digest {
 type Shard = (String, u16);
 
 /// Waits until the replicas of each shard have applied the same entries, and returns one digest per
-/// shard. `ports` are client ports, and `password` is the default user's.
+/// shard. `ports` lists the client ports, and `password` is the default user's.
 ///
 /// # Errors
 ///
 /// Returns an error if the states differ, or if a server doesn't answer or catch up in time.
-pub fn compare(ports: &[u16], password: Option<&str>) -> Result<Vec<Digest>, String> {
+pub fn compare(ports: impl Fn() -> Vec<u16>, password: Option<&str>) -> Result<Vec<Digest>, String> {
     let mut obstacle = String::new();
-    let shards = eventually(|| at_equal_indexes(ports, password).map_err(|error| obstacle = error).ok());
+    let shards = eventually(|| at_equal_indexes(&ports(), password).map_err(|error| obstacle = error).ok());
     let shards = shards.ok_or_else(|| format!("cannot compare the replicas: {obstacle}"))?;
     if shards.values().any(|digests| digests.iter().any(|digest| *digest != digests[0])) {
         return Err(format!("states differ: {shards:?}"));
