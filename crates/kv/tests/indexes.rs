@@ -1,5 +1,6 @@
 //! Maintenance of search indexes: background work, sizes, limits and corruption.
 
+mod costs;
 mod random;
 mod scan;
 

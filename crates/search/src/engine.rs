@@ -8,6 +8,8 @@
 //!         posting   exact ids,   values   └─► aggregate: a pipeline of steps
 //!         lists     or nearest   of an id
 //! ```
+//!
+//! Inside a write, [`fixed`] replaces the plan and the cursors.
 
 mod aggregate;
 mod columns;
@@ -15,6 +17,7 @@ mod context;
 mod cursor;
 mod distance;
 mod expression;
+mod fixed;
 mod functions;
 mod group;
 mod pipeline;

@@ -14,6 +14,9 @@ use crate::{FieldId, Meter, Result, Row};
 /// Every method may fail with [`Interrupted`](crate::Error::Interrupted), which ends the query. The
 /// implementation keeps the actual cause, such as an exhausted budget or a corrupt record.
 pub trait Index: Meter {
+    /// Returns how the query should find its documents.
+    fn strategy(&self) -> Strategy;
+
     /// Fails unless the query may hold this many bytes in total, including its reply so far.
     fn check_memory(&mut self, bytes: usize) -> Result<()>;
 
@@ -35,6 +38,9 @@ pub trait Index: Meter {
     /// `after` is the last name that the previous call returned.
     fn list_names(&mut self, prefix: &[u8], after: Option<&[u8]>, count: usize) -> Result<Vec<Bytes>>;
 
+    /// Returns the id under which a key has postings, even if that id is hidden.
+    fn id_of(&mut self, key: &[u8]) -> Result<Option<u64>>;
+
     /// Returns the row of a document that has a posting and isn't hidden.
     fn row(&mut self, id: u64) -> Result<Row>;
 
@@ -53,6 +59,19 @@ pub trait Index: Meter {
 
     /// Reads all fields and values of a matching hash, as `HGETALL` does.
     fn load_hash(&mut self, key: &[u8]) -> Result<Vec<(Bytes, Bytes)>>;
+}
+
+/// How a query finds its documents. Every strategy gives the same results.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Strategy {
+    /// A simple procedure whose work and memory are part of the feature level, for queries that
+    /// every replica executes.
+    Fixed,
+    /// The plan that looks cheapest, which may change with every version.
+    Planned {
+        /// The number of postings that cost as much to read as one row.
+        row_cost: u64,
+    },
 }
 
 /// Totals of an index, which text scores depend on.

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pontoon_resp::{Protocol, Reply};
 use pontoon_search::{
     Analyzed, Content, Corrections, Error, Index, ListEntry, Matches, Meter, Result, Row, Schema, Statistics,
-    Unindexed, Unmetered, Value, aggregate, list, search,
+    Strategy, Unindexed, Unmetered, Value, aggregate, list, search,
 };
 
 pub(crate) struct MemoryIndex {
@@ -21,6 +21,7 @@ pub(crate) struct MemoryIndex {
     vectors: Vec<Bytes>,
     /// Documents that have changed without being indexed.
     outdated: BTreeSet<u64>,
+    pub(crate) strategy: Strategy,
     pub(crate) usage: Usage,
 }
 
@@ -45,6 +46,7 @@ impl MemoryIndex {
             lists: BTreeMap::new(),
             vectors: Vec::new(),
             outdated: BTreeSet::new(),
+            strategy: Strategy::Planned { row_cost: 32 },
             usage: Usage::default(),
         }
     }
@@ -111,6 +113,21 @@ impl MemoryIndex {
         command(self, &schema, &words(line))
     }
 
+    /// Checks that every strategy gives the same reply, down to the last bit of each score.
+    pub(crate) fn run_every_plan(
+        &mut self,
+        command: fn(&mut dyn Index, &Schema, &[Bytes]) -> Result<Reply>,
+        line: &str,
+    ) -> String {
+        self.strategy = Strategy::Fixed;
+        let expected = self.run(command, line).unwrap_or_else(|error| panic!("{line}: {error}"));
+        for row_cost in [0, 2, u64::MAX, 32] {
+            self.strategy = Strategy::Planned { row_cost };
+            assert_eq!(self.run(command, line).as_ref(), Ok(&expected), "{line}, row cost {row_cost}");
+        }
+        show(expected)
+    }
+
     pub(crate) fn search(&mut self, line: &str) -> String {
         self.run(search, line).map_or_else(|error| error.to_string(), show)
     }
@@ -132,6 +149,10 @@ impl Meter for MemoryIndex {
 }
 
 impl Index for MemoryIndex {
+    fn strategy(&self) -> Strategy {
+        self.strategy
+    }
+
     fn check_memory(&mut self, bytes: usize) -> Result<()> {
         self.usage.peak_bytes = self.usage.peak_bytes.max(bytes);
         if bytes > BYTES_MAX { Err(Error::Interrupted) } else { Ok(()) }
@@ -169,6 +190,10 @@ impl Index for MemoryIndex {
     fn list_names(&mut self, prefix: &[u8], after: Option<&[u8]>, count: usize) -> Result<Vec<Bytes>> {
         let names = self.lists.keys().filter(|name| name.starts_with(prefix) && Some(&name[..]) > after);
         Ok(names.take(count).cloned().map(Bytes::from).collect())
+    }
+
+    fn id_of(&mut self, key: &[u8]) -> Result<Option<u64>> {
+        Ok(String::from_utf8_lossy(key).parse().ok().filter(|id| self.rows.contains_key(id)))
     }
 
     fn row(&mut self, id: u64) -> Result<Row> {

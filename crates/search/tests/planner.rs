@@ -1,7 +1,9 @@
 //! Compares planned queries with a scan of all rows, and bounds what they read.
 
 use pontoon_random::{Rng, for_seeds, short_or_long};
-use pontoon_search::{Matcher, Meter, Query, QueryOptions, Result, Unmetered, VectorRange, tag_values};
+use pontoon_search::{
+    Matcher, Meter, Query, QueryOptions, Result, Unmetered, VectorRange, search, tag_values,
+};
 
 use crate::memory::{MemoryIndex, show, words};
 
@@ -115,7 +117,13 @@ fn plans_return_the_same_rows_as_a_full_scan() {
             let node = Query::parse(text.as_bytes(), &index.schema, &options, &mut Unmetered).unwrap().filter;
             let mut found = Vec::from_iter(&documents);
             found.retain(|(_, _, distance, row)| node.matches(row, &mut Distance(distance.0)).unwrap());
-            let count = index.search(&format!("`{text}` LIMIT 0 0 {OPTIONS}"));
+            let mut options = OPTIONS.to_string();
+            if rng.one_in(6) {
+                let keys = [0; 20].map(|_| rng.pick(&documents).0 + rng.below(2));
+                found.retain(|(id, ..)| keys.contains(id));
+                options += &format!(" INKEYS 20 {}", keys.map(|key| key.to_string()).join(" "));
+            }
+            let count = index.run_every_plan(search, &format!("`{text}` LIMIT 0 0 {options}"));
             assert_eq!(count, format!("{}:", found.len()), "{text}");
 
             let (offset, count) = (rng.index(3), *rng.pick(&[1, 10, 1000]));
@@ -131,7 +139,7 @@ fn plans_return_the_same_rows_as_a_full_scan() {
             };
             let page: String =
                 found.iter().skip(offset).take(count).map(|(id, ..)| format!(" {id}")).collect();
-            let reply = index.search(&format!("{request} LIMIT {offset} {count} {OPTIONS}"));
+            let reply = index.run_every_plan(search, &format!("{request} LIMIT {offset} {count} {options}"));
             assert_eq!(reply, format!("{}:{page}", found.len()), "{request}");
         }
     });
@@ -150,6 +158,7 @@ fn queries_read_and_hold_only_what_they_need() {
         ("`@n:[600 inf] @g:{of500}`", "2: 1500 2500", 3, 5),
         ("`@v:[VECTOR_RANGE 9 $v] @g:{of500}`", "3: 500 1500", 6, 5),
         ("`@g:{all} @n:[2000 2002]`", "3: 2000 2001", 80, 2),
+        ("* INKEYS 3 7 2999 3000", "2: 7 2999", 0, 2),
         ("@g:{id*}", "3000: 0 1", 3000, 2),
         ("`*=>[KNN 2 @v $v]`", "2: 3 13", 3000, 2),
         ("@g:{all} SORTBY n DESC", "3000: 2999 2998", 3000, 3002),

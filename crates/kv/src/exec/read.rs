@@ -13,7 +13,7 @@ use crate::{
 
 /// A query whose documents may have just expired is repeated in the log, unless it has more steps
 /// than this. A longer one would hold up the writes.
-const LOGGED_QUERY_STEPS_MAX: u64 = 8_192;
+pub(super) const LOGGED_QUERY_STEPS_MAX: u64 = 8_192;
 
 /// Everything that a read depends on, except for the records. The context must be at least as new
 /// as the read index.

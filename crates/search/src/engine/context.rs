@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Corrections, Index, Meter, Result, Row, Schema, Unindexed};
+use super::selection::Keys;
+use crate::{Corrections, Index, Meter, Result, Row, Schema, Strategy, Unindexed};
 
 /// Number of bytes that can be copied for the price of an element.
 const BYTES_PER_ELEMENT: usize = 16;
@@ -47,6 +48,19 @@ impl<'a> Context<'a> {
                 self.last_row = Some((id, row.clone()));
                 Ok(row)
             }
+        }
+    }
+
+    /// Returns the stored ids of those keys that have one.
+    pub(super) fn ids_of(&mut self, keys: &Keys) -> Result<Vec<u64>> {
+        keys.iter().filter_map(|key| self.index.id_of(key).transpose()).collect()
+    }
+
+    /// Returns the number of postings that a plan may read to avoid reading this many rows.
+    pub(super) fn postings_worth(&self, rows: u64) -> u64 {
+        match self.index.strategy() {
+            Strategy::Fixed => 0,
+            Strategy::Planned { row_cost } => rows.saturating_mul(row_cost),
         }
     }
 

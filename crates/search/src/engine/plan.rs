@@ -8,6 +8,7 @@ use super::{
     context::Context,
     cursor::{Cursor, IdSet, ListCursor, scan},
     distance::Target,
+    selection::Keys,
 };
 use crate::{ListEntry, Meter, Node, Result, geo::Point, list};
 
@@ -15,7 +16,6 @@ use crate::{ListEntry, Meter, Node, Result, geo::Point, list};
 pub(super) const UNBOUNDED: u64 = u64::MAX;
 
 /// Costs, relative to collecting one posting. A pattern's real cost is unknown until it's paid.
-const ROW_COST: u64 = 32;
 const VECTOR_COST: u64 = 4;
 const PATTERN_COST: u64 = 4096;
 
@@ -55,13 +55,26 @@ impl Plan {
                 _ => Plan::everything().inexact(),
             },
             Node::Pattern(_) | Node::Range { .. } | Node::Geo { .. } | Node::VectorRange(_) => {
-                if candidates != UNBOUNDED && startup_cost(context, node)? / ROW_COST >= candidates {
+                if candidates != UNBOUNDED
+                    && startup_cost(context, node)? >= context.postings_worth(candidates)
+                {
                     Plan::everything().inexact()
                 } else {
                     Plan::collect(context, node)?
                 }
             }
         })
+    }
+
+    /// Plans a node for which only the documents with these keys count.
+    pub(super) fn within(context: &mut Context, node: &Node, keys: &Keys) -> Result<Plan> {
+        let mut ids = IdSet::default();
+        for id in context.ids_of(keys)? {
+            ids.insert(context, id)?;
+        }
+        let estimate = ids.len();
+        let keys = Plan { estimate, cursor: Cursor::Set(ids), is_exact: true };
+        Ok(Plan::combine(vec![keys, Plan::new(context, node, estimate)?], estimate, Cursor::Intersection))
     }
 
     fn everything() -> Plan {

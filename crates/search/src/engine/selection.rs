@@ -6,11 +6,12 @@ use super::{
     context::Context,
     cursor::{BATCH_MAX, Cursor, END, ListCursor},
     distance::{Target, document_matches},
+    fixed,
     plan::{Plan, UNBOUNDED},
     top::Top,
     value::Ordered,
 };
-use crate::{Knn, Node, Query, Result, list};
+use crate::{Knn, Node, Query, Result, Strategy, list};
 
 /// The keys to which `INKEYS` limits a query.
 pub(super) type Keys<'a> = BTreeSet<&'a [u8]>;
@@ -18,13 +19,19 @@ pub(super) type Keys<'a> = BTreeSet<&'a [u8]>;
 pub(super) enum Selection<'q> {
     /// Ids in ascending order.
     Filtered(Box<Filter<'q>>),
-    /// The result of `KNN`, nearest first.
-    Nearest(vec::IntoIter<u64>),
+    /// Ids that were all found in advance. Those of `KNN` have the nearest first.
+    Listed(vec::IntoIter<u64>),
 }
 
 impl<'q> Selection<'q> {
     pub(super) fn open(context: &mut Context, query: &'q Query, keys: Option<Keys<'q>>) -> Result<Self> {
-        let plan = Plan::new(context, &query.filter, UNBOUNDED)?;
+        if context.index.strategy() == Strategy::Fixed {
+            return Ok(Selection::Listed(fixed::select(context, query, keys.as_ref())?.into_iter()));
+        }
+        let plan = match &keys {
+            Some(keys) => Plan::within(context, &query.filter, keys)?,
+            None => Plan::new(context, &query.filter, UNBOUNDED)?,
+        };
         let universe = match &query.knn {
             Some(knn) => Some(ListCursor::open(context, &list::vectors(knn.field))?),
             None if plan.estimate == UNBOUNDED => Some(ListCursor::open(context, list::ALL)?),
@@ -32,7 +39,7 @@ impl<'q> Selection<'q> {
         };
         let filter = Filter { node: &query.filter, keys, plan, universe, next_id: 0 };
         Ok(match &query.knn {
-            Some(knn) => Selection::Nearest(filter.nearest(context, knn)?.into_iter()),
+            Some(knn) => Selection::Listed(filter.nearest(context, knn)?.into_iter()),
             None => Selection::Filtered(Box::new(filter)),
         })
     }
@@ -40,7 +47,7 @@ impl<'q> Selection<'q> {
     pub(super) fn next(&mut self, context: &mut Context) -> Result<Option<u64>> {
         match self {
             Selection::Filtered(filter) => filter.next(context),
-            Selection::Nearest(ids) => Ok(ids.next()),
+            Selection::Listed(ids) => Ok(ids.next()),
         }
     }
 
@@ -80,22 +87,17 @@ impl Filter<'_> {
             let unindexed = context.unindexed.range(id..).next().map_or(END, |(id, _)| *id);
             self.next_id = stored.min(unindexed).max(id + 1);
             let is_match = if unindexed == id {
-                document_matches(context, self.node, id)?
+                document_matches(context, self.node, id)? && allows_key(context, self.keys.as_ref(), id)?
             } else {
                 stored == id
                     && !context.is_hidden(id)
                     && (self.plan.is_exact || document_matches(context, self.node, id)?)
             };
-            if is_match && self.allows_key(context, id)? {
+            if is_match {
                 return Ok(Some(id));
             }
         }
         Ok(None)
-    }
-
-    fn allows_key(&self, context: &mut Context, id: u64) -> Result<bool> {
-        let Some(keys) = &self.keys else { return Ok(true) };
-        Ok(keys.contains(context.row(id)?.key()))
     }
 
     /// Finds the nearest matches. The universe is the field's list, whose postings lead straight to
@@ -127,4 +129,9 @@ impl Filter<'_> {
         }
         Ok(nearest.into_values().collect())
     }
+}
+
+pub(super) fn allows_key(context: &mut Context, keys: Option<&Keys>, id: u64) -> Result<bool> {
+    let Some(keys) = keys else { return Ok(true) };
+    Ok(keys.contains(context.row(id)?.key()))
 }

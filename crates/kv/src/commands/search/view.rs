@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use pontoon_search::{
-    Content, Corrections, Error, Index, KeyType, ListEntry, Matches, Row, Schema, Statistics,
+    Content, Corrections, Error, Index, KeyType, ListEntry, Matches, Row, Schema, Statistics, Strategy,
 };
 
 use crate::{
@@ -33,10 +33,23 @@ use crate::{
 const STRING_BYTES: usize = 48;
 /// Price of parsing a path, in elements per byte.
 const PATH_ELEMENTS: u64 = 4;
+/// Number of postings that take as long to read as one row.
+const ROW_COST: u64 = 32;
+
+/// Why a query is running.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Read,
+    /// The query is part of a log entry, so every replica must charge the same for it.
+    Write,
+    /// A second run finds out whether a read would also be short in the log, without the planner.
+    Rehearsal,
+}
 
 struct View<'c, 'a, 's> {
     call: &'c mut Call<'a, 's>,
     index: &'c StoredIndex,
+    purpose: Purpose,
     /// This server's estimate of the cluster time, which may be ahead of the call's time.
     estimated_now: ClusterTime,
     /// The cause of [`Error::Interrupted`].
@@ -47,7 +60,7 @@ struct View<'c, 'a, 's> {
 pub(super) fn run<T>(
     call: &mut Call,
     index: &StoredIndex,
-    query: impl FnOnce(&mut dyn Index, &Schema) -> Result<T, Error>,
+    query: impl Fn(&mut dyn Index, &Schema) -> Result<T, Error>,
 ) -> Result<T, Failure> {
     let estimated_now = call.expired_until();
     call.at_applied_time(|call| {
@@ -55,8 +68,15 @@ pub(super) fn run<T>(
         if !undecided.is_empty() && index.count(call, DUE_LIST, undecided)? > 0 {
             call.note_pending_expiry();
         }
-        let mut view = View { call, index, estimated_now, failure: None };
+        let purpose = if call.is_in_log() { Purpose::Write } else { Purpose::Read };
+        let mut view = View { call, index, purpose, estimated_now, failure: None };
         let result = query(&mut view, &index.definition.schema);
+        if view.failure.is_none() && view.call.may_repeat_in_log() {
+            view.purpose = Purpose::Rehearsal;
+            // Only its steps matter, which count toward the length of the request.
+            _ = query(&mut view, &index.definition.schema);
+            view.failure.take_if(|failure| matches!(failure, Failure::Command(_)));
+        }
         match view.failure {
             Some(failure) => Err(failure),
             None => result.map_err(search_failure),
@@ -70,6 +90,9 @@ impl View<'_, '_, '_> {
         &mut self,
         operation: impl FnOnce(&mut Call, &StoredIndex) -> Result<T, Failure>,
     ) -> Result<T, Error> {
+        if self.purpose == Purpose::Rehearsal && !self.call.may_repeat_in_log() {
+            return Err(Error::Interrupted);
+        }
         operation(self.call, self.index).map_err(|failure| {
             self.failure.get_or_insert(failure);
             Error::Interrupted
@@ -107,6 +130,13 @@ impl pontoon_search::Meter for View<'_, '_, '_> {
 }
 
 impl Index for View<'_, '_, '_> {
+    fn strategy(&self) -> Strategy {
+        match self.purpose {
+            Purpose::Read => Strategy::Planned { row_cost: ROW_COST },
+            Purpose::Write | Purpose::Rehearsal => Strategy::Fixed,
+        }
+    }
+
     fn check_memory(&mut self, bytes: usize) -> Result<(), Error> {
         self.attempt(|call, _| Ok(call.check_memory(bytes)?))
     }
@@ -129,6 +159,10 @@ impl Index for View<'_, '_, '_> {
 
     fn list_names(&mut self, prefix: &[u8], after: Option<&[u8]>, count: usize) -> Result<Vec<Bytes>, Error> {
         self.attempt(|call, index| index.list_names(call, prefix, after, count))
+    }
+
+    fn id_of(&mut self, key: &[u8]) -> Result<Option<u64>, Error> {
+        self.attempt(|call, index| index.id_of(call, key))
     }
 
     fn row(&mut self, id: u64) -> Result<Row, Error> {

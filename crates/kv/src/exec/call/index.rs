@@ -26,14 +26,15 @@ use crate::{
     Command, CommandError, Database, Encoding, Failure, StoreError,
     data::{
         collection::PostingList,
-        index::{Definition, IndexId, IndexState, LIST, RowRecord, decode, ids_in, name_key},
+        index::{Definition, IndexId, IndexState, LIST, RowRecord, Status, decode, ids_in, name_key},
         usage::{BYTES_PER_ELEMENT, ELEMENTS_PER_STEP},
     },
     exec::{
         command::Args,
+        read::LOGGED_QUERY_STEPS_MAX,
         spec::{INTERNAL, Spec, class},
     },
-    store::layout::{CHUNK_BYTES, INDEX_DEFINITION, ValueId, corrupt},
+    store::layout::{CHUNK_BYTES, INDEX_DEFINITION, ValueId, corrupt, head_key},
 };
 
 /// Maximum length of an index's name or alias.
@@ -121,6 +122,13 @@ impl StoredIndex {
         Ok(names)
     }
 
+    /// Returns the id under which a key has postings.
+    pub(crate) fn id_of(&self, call: &mut Call, key: &[u8]) -> Result<Option<u64>, Failure> {
+        call.spend_on_hash(key)?;
+        let record = self.document_record(call, &head_key(self.definition.database, key))?;
+        Ok(record.filter(|record| record.status == Status::Indexed).map(|record| record.id))
+    }
+
     /// Returns the row of a document that has postings.
     pub(crate) fn row(&self, call: &mut Call, id: u64) -> Result<Row, Failure> {
         self.row_and_vectors(call, id).map(|(row, _)| row)
@@ -170,6 +178,14 @@ impl Call<'_, '_> {
         let mut context = *context;
         context.now = context.applied;
         work(&mut Call::on_view(self.command, &context, self.budget, view))
+    }
+
+    /// Whether a [pending expiry](Call::note_pending_expiry) would send this read through the log
+    /// if it ended now.
+    pub(crate) fn may_repeat_in_log(&self) -> bool {
+        !self.is_in_log()
+            && self.budget.has_pending_expiry
+            && self.budget.read_steps() <= LOGGED_QUERY_STEPS_MAX
     }
 
     /// Runs `work`, and releases the memory that it has [held](Call::hold).
