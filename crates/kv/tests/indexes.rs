@@ -7,7 +7,8 @@ mod scan;
 use ::bytes::Bytes;
 use pontoon_kv::{
     ClusterId, ClusterMode, Command, Database, DiskSpace, Entry, EvictionPolicy, Evictor, IndexSummary,
-    Limits, Outcome, Proposals, Proposer, Quota, Reply, Slot, Sweep, find_corruption, indexes, verify,
+    Limits, Outcome, Proposals, Proposer, Quota, Reply, Slot, StoreError, Sweep, find_corruption, indexes,
+    verify,
 };
 use pontoon_resp::cluster::SlotRange;
 
@@ -304,4 +305,31 @@ fn corrupt_index_records_are_found_and_block_no_write() {
         }
     }
     assert!(disabled > 0);
+}
+
+#[test]
+fn a_document_sorts_by_the_first_of_its_numbers() {
+    let mut group = slow_group();
+    run(&mut group, "FT.CREATE i ON JSON SCHEMA $ AS n NUMERIC");
+    run(&mut group, "JSON.MSET a $ [2,9,-9] b $ [-1] c $ [3,2]");
+    for (write, direction, first) in
+        [("DEL x", "ASC", "b"), ("DEL x", "DESC", "c"), ("JSON.SET a $ [9,2,-9]", "DESC", "a")]
+    {
+        group.run(write);
+        let reply = group.read(&format!("FT.SEARCH i * NOCONTENT SORTBY n {direction} LIMIT 0 1"));
+        assert!(matches!(&reply, Reply::Table(table) if table.cells == [value(first)]), "{reply:?}");
+    }
+}
+
+#[test]
+fn an_index_in_the_prerelease_format_is_refused() {
+    let mut group = slow_group();
+    run(&mut group, CREATE);
+    let (key, record) = group.pairs(SYSTEM).into_iter().find(|(key, _)| key[1] == 0x20).unwrap();
+    group.machine.store_mut().tamper(key, Some([&[1], &record[1..]].concat().into()));
+    let result = verify(group.machine.store());
+    assert!(
+        matches!(&result, Err(StoreError::Unsupported(text)) if text.contains("pontoon export")),
+        "{result:?}"
+    );
 }

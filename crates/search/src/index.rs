@@ -1,6 +1,6 @@
 //! The interface through which queries read a stored index.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 
@@ -34,9 +34,13 @@ pub trait Index: Meter {
     /// ascending order. Returns fewer only at the end of the list.
     fn postings(&mut self, list: &[u8], from: (u64, u64), count: usize) -> Result<Vec<ListEntry>>;
 
-    /// Returns the next `count` names of lists that start with `prefix`, or fewer at the end.
-    /// `after` is the last name that the previous call returned.
-    fn list_names(&mut self, prefix: &[u8], after: Option<&[u8]>, count: usize) -> Result<Vec<Bytes>>;
+    /// Returns the postings at these positions of a list, which must exist. They count from 0.
+    fn postings_at(&mut self, list: &[u8], positions: Range<u64>) -> Result<Vec<ListEntry>>;
+
+    /// Returns the first `count` names of lists that start with `prefix` and are at least `from`,
+    /// or fewer at the end. `from` starts with `prefix` too. For [words](crate::list::is_word), a
+    /// call should cost no more than one of [`Index::postings`].
+    fn list_names(&mut self, prefix: &[u8], from: &[u8], count: usize) -> Result<Vec<Bytes>>;
 
     /// Returns the id under which a key has postings, even if that id is hidden.
     fn id_of(&mut self, key: &[u8]) -> Result<Option<u64>>;
@@ -90,8 +94,8 @@ pub struct ListEntry {
     pub order: u64,
     /// The document's id, which is less than `u64::MAX`.
     pub id: u64,
-    /// The posting's frequency. In the list of a vector field, whatever [`Index::vectors`] needs to
-    /// find the vector.
+    /// The [value](crate::Posting::value). In the list of all documents, the row's length.
+    /// In the list of a vector field, whatever [`Index::vectors`] needs to find the vector.
     pub value: u64,
 }
 
@@ -99,7 +103,7 @@ pub struct ListEntry {
 #[derive(Debug, Default)]
 pub struct Corrections {
     /// Ids whose postings must be ignored because the document was removed or its row is outdated,
-    /// in any order.
+    /// in any order. They are distinct, and all in [`list::ALL`](crate::list::ALL).
     pub hidden: Vec<u64>,
     /// Documents whose stored row is hidden or doesn't exist yet, in any order.
     pub documents: Vec<Unindexed>,

@@ -8,10 +8,10 @@ use std::borrow::Cow;
 
 use sha2::{Digest, Sha256};
 
-use crate::FieldId;
+use crate::{FieldId, FieldKind, Schema};
 
 /// Maximum length of a name.
-pub const NAME_BYTES_MAX: usize = 256;
+pub const NAME_BYTES_MAX: usize = 248;
 /// The name of the list of all documents.
 pub const ALL: &[u8] = &[0xff; HEADER_BYTES];
 
@@ -68,6 +68,12 @@ pub fn is_ordered(name: &[u8]) -> bool {
     name.starts_with(&Kind::Ordered.header(field(name)))
 }
 
+/// Whether a name, or a prefix of names, belongs to the words of a `TEXT` field. Stems don't count.
+pub fn is_word(schema: &Schema, name: &[u8]) -> bool {
+    let kind = schema.fields.get(field(name)).map(|field| &field.kind);
+    matches!(kind, Some(FieldKind::Text { .. })) && name.starts_with(&Kind::Term.header(field(name)))
+}
+
 /// Returns the term of a list, or `None` if only [a row](crate::Row::term) has all of it.
 pub fn term(name: &[u8]) -> Option<&[u8]> {
     if name.len() < NAME_BYTES_MAX { name.get(HEADER_BYTES..) } else { None }
@@ -83,4 +89,9 @@ pub(crate) fn shorten(name: Cow<[u8]>) -> Cow<[u8]> {
 /// Maps a number to an integer with the same ordering. Both zeros have the same order.
 pub(crate) fn number_order(number: f64) -> u64 {
     if number < 0.0 { !number.to_bits() } else { number.to_bits() | 1 << 63 }
+}
+
+/// The inverse of [`number_order`].
+pub(crate) fn number_of(order: u64) -> f64 {
+    f64::from_bits(if order >> 63 == 0 { !order } else { order ^ 1 << 63 })
 }

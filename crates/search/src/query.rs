@@ -2,6 +2,7 @@
 //! the resulting tree refer directly to posting lists.
 
 mod attributes;
+pub(crate) mod fuzzy;
 mod lexer;
 mod matcher;
 mod parser;

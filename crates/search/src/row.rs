@@ -23,30 +23,18 @@ pub use self::{
     builder::{Analyzed, ROW_BYTES_MAX, TERMS_MAX},
     value::{SortValue, Value},
 };
-use crate::{Error, FieldId, FieldKind, Result, Schema, list, parse_number};
+use crate::{Error, FieldId, FieldKind, Posting, Result, Schema, list, parse_number, posting};
 
 /// An encoded row. Cloning it is cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row(Bytes);
-
-/// A document's entry in a posting list.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Posting<'a> {
-    /// The name of the [list].
-    pub list: Cow<'a, [u8]>,
-    /// The encoded value in a `NUMERIC` or `GEO` list, where a document can have several postings.
-    /// Zero in other lists.
-    pub order: u64,
-    /// Number of occurrences of a word or stem in the field. One in other lists.
-    pub frequency: u32,
-}
 
 /// A difference between the postings of two rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change<'a> {
     /// Only the new row has this posting.
     Insert(Posting<'a>),
-    /// The posting has this new frequency.
+    /// The posting has this new value.
     Update(Posting<'a>),
     /// Only the old row has this posting.
     Remove(Posting<'a>),
@@ -56,6 +44,16 @@ impl Row {
     /// Validates a stored row in linear time. Fails with [`Error::Corrupt`].
     pub fn decode(encoded: Bytes) -> Result<Row> {
         validate(&encoded).ok_or(Error::Corrupt)?;
+        Ok(Row(encoded))
+    }
+
+    /// Like [`Row::decode`], but doesn't look inside the fields, of which a query needs only a few.
+    /// A malformed field then seems to end early.
+    pub fn open(encoded: Bytes) -> Result<Row> {
+        let mut input = &encoded[..];
+        while !input.is_empty() {
+            take_chunk(&mut input).ok_or(Error::Corrupt)?;
+        }
         Ok(Row(encoded))
     }
 
@@ -103,7 +101,7 @@ impl Row {
 
     /// Returns the postings for all lists except [`list::ALL`] and [`list::vectors`].
     pub fn postings(&self) -> impl Iterator<Item = Posting<'_>> {
-        self.entries().map(Entry::posting)
+        self.entries().map(to_posting)
     }
 
     /// Returns the changes that turn the postings of one row into those of another, in linear time.
@@ -113,17 +111,17 @@ impl Row {
         iter::from_fn(move || {
             loop {
                 let ordering = match (old.peek(), new.peek()) {
-                    (Some(old), Some(new)) => old.name.cmp(new.name),
+                    (Some((old, _)), Some((new, _))) => old.name.cmp(new.name),
                     (Some(_), None) => Ordering::Less,
                     (None, _) => Ordering::Greater,
                 };
-                let (before, after) = match ordering {
-                    Ordering::Less => return Some(Change::Remove(old.next()?.posting())),
-                    Ordering::Greater => return Some(Change::Insert(new.next()?.posting())),
+                let ((_, before), (entry, after)) = match ordering {
+                    Ordering::Less => return Some(Change::Remove(to_posting(old.next()?))),
+                    Ordering::Greater => return Some(Change::Insert(to_posting(new.next()?))),
                     Ordering::Equal => (old.next()?, new.next()?),
                 };
-                if before.frequency() != after.frequency() {
-                    return Some(Change::Update(after.posting()));
+                if before != after {
+                    return Some(Change::Update(to_posting((entry, after))));
                 }
             }
         })
@@ -143,8 +141,12 @@ impl Row {
         iter::from_fn(move || take_chunk(&mut input)).skip(1)
     }
 
-    fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
-        self.sections().flat_map(Section::entries)
+    /// Returns each entry with the value of its posting.
+    fn entries(&self) -> impl Iterator<Item = (Entry<'_>, u64)> {
+        let length = self.length();
+        self.sections().flat_map(move |section| {
+            section.entries().map(move |entry| (entry, section.value(entry, length)))
+        })
     }
 }
 
@@ -152,6 +154,7 @@ impl Row {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Section<'a> {
     sample: &'a [u8],
+    digest: &'a [u8],
     words: u32,
     /// Number of positions that the words occupy, including the gaps between array elements.
     pub(crate) span: u32,
@@ -161,10 +164,25 @@ pub(crate) struct Section<'a> {
 impl<'a> Section<'a> {
     fn decode(mut input: &'a [u8]) -> Option<Self> {
         let sample = take_chunk(&mut input)?;
-        let _digest = take_chunk(&mut input)?;
+        let digest = take_chunk(&mut input)?;
         let words = take_number(&mut input)?;
         let span = take_number(&mut input)?;
-        Some(Section { sample, words, span, encoded_entries: input })
+        Some(Section { sample, digest, words, span, encoded_entries: input })
+    }
+
+    /// Returns the value of an entry's posting, in a document of `length` words.
+    fn value(self, entry: Entry, length: u32) -> u64 {
+        if !entry.deltas.is_empty() {
+            return posting::word_value(entry.frequency(), length);
+        }
+        match (entry.order(), SortValue::from_sample(self.sample), self.sample) {
+            (Some(order), SortValue::Number(first), _) if order != list::number_order(first) => 1,
+            (Some(_), ..) => posting::SORT_NUMBER,
+            (None, _, [value::STRING, text @ ..]) if self.digest.is_empty() => {
+                posting::spelling(entry.term(), text)
+            }
+            (None, ..) => posting::NO_SPELLING,
+        }
     }
 
     pub(crate) fn entries(mut self) -> impl Iterator<Item = Entry<'a>> {
@@ -181,7 +199,8 @@ pub(crate) struct Entry<'a> {
 
 impl<'a> Entry<'a> {
     fn take(input: &mut &'a [u8]) -> Option<Self> {
-        Some(Entry { name: take_chunk(input)?, deltas: take_chunk(input)? })
+        let name = take_chunk(input).filter(|name| name.len() >= list::HEADER_BYTES)?;
+        Some(Entry { name, deltas: take_chunk(input)? })
     }
 
     pub(crate) fn term(self) -> &'a [u8] {
@@ -209,12 +228,17 @@ impl<'a> Entry<'a> {
         self.positions(0).count().max(1) as u32
     }
 
-    pub(crate) fn posting(self) -> Posting<'a> {
-        match self.order() {
-            Some(order) => Posting { list: self.name[..list::HEADER_BYTES].into(), order, frequency: 1 },
-            None => Posting { list: list::shorten(self.name.into()), order: 0, frequency: self.frequency() },
+    pub(crate) fn list(self) -> Cow<'a, [u8]> {
+        if self.order().is_some() {
+            self.name[..list::HEADER_BYTES].into()
+        } else {
+            list::shorten(self.name.into())
         }
     }
+}
+
+fn to_posting((entry, value): (Entry<'_>, u64)) -> Posting<'_> {
+    Posting { list: entry.list(), order: entry.order().unwrap_or(0), value }
 }
 
 fn validate(mut input: &[u8]) -> Option<()> {

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    ops::RangeInclusive,
+    ops::{Range, RangeInclusive},
 };
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ pub(crate) struct MemoryIndex {
     rows: BTreeMap<u64, Row>,
     lists: BTreeMap<Vec<u8>, BTreeSet<ListEntry>>,
     vectors: Vec<Bytes>,
+    length: u64,
     /// Documents that have changed without being indexed.
     outdated: BTreeSet<u64>,
     pub(crate) strategy: Strategy,
@@ -30,6 +31,7 @@ pub(crate) struct MemoryIndex {
 pub(crate) struct Usage {
     pub(crate) rows: usize,
     pub(crate) postings: usize,
+    pub(crate) names: usize,
     pub(crate) elements: u64,
     pub(crate) peak_bytes: usize,
 }
@@ -45,6 +47,7 @@ impl MemoryIndex {
             rows: BTreeMap::new(),
             lists: BTreeMap::new(),
             vectors: Vec::new(),
+            length: 0,
             outdated: BTreeSet::new(),
             strategy: Strategy::Planned { row_cost: 32 },
             usage: Usage::default(),
@@ -71,14 +74,15 @@ impl MemoryIndex {
         let mut add = |list: &[u8], order, value| {
             self.lists.entry(list.to_vec()).or_default().insert(ListEntry { order, id, value });
         };
-        add(list::ALL, 0, 1);
+        add(list::ALL, 0, row.length().into());
         for posting in row.postings() {
-            add(&posting.list, posting.order, posting.frequency.into());
+            add(&posting.list, posting.order, posting.value);
         }
         for (field, vector) in vectors {
             add(&list::vectors(field), 0, self.vectors.len() as u64);
             self.vectors.push(vector.unwrap());
         }
+        self.length += u64::from(row.length());
         self.rows.insert(id, row);
     }
 
@@ -159,8 +163,7 @@ impl Index for MemoryIndex {
     }
 
     fn statistics(&mut self) -> Result<Statistics> {
-        let length = self.rows.values().map(|row| u64::from(row.length())).sum();
-        Ok(Statistics { documents: self.rows.len() as u64, length })
+        Ok(Statistics { documents: self.rows.len() as u64, length: self.length })
     }
 
     fn corrections(&mut self) -> Result<Corrections> {
@@ -187,9 +190,18 @@ impl Index for MemoryIndex {
         Ok(postings)
     }
 
-    fn list_names(&mut self, prefix: &[u8], after: Option<&[u8]>, count: usize) -> Result<Vec<Bytes>> {
-        let names = self.lists.keys().filter(|name| name.starts_with(prefix) && Some(&name[..]) > after);
-        Ok(names.take(count).cloned().map(Bytes::from).collect())
+    fn postings_at(&mut self, list: &[u8], positions: Range<u64>) -> Result<Vec<ListEntry>> {
+        let (start, end) = (positions.start as usize, positions.end as usize);
+        assert!(start < end && end <= self.lists[list].len());
+        self.usage.postings += end - start;
+        Ok(self.lists[list].iter().take(end).skip(start).copied().collect())
+    }
+
+    fn list_names(&mut self, prefix: &[u8], from: &[u8], count: usize) -> Result<Vec<Bytes>> {
+        let names = self.lists.range(from.to_vec()..).map(|(name, _)| Bytes::from(name.clone()));
+        let names = Vec::from_iter(names.take_while(|name| name.starts_with(prefix)).take(count));
+        self.usage.names += names.len();
+        Ok(names)
     }
 
     fn id_of(&mut self, key: &[u8]) -> Result<Option<u64>> {

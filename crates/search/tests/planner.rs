@@ -2,13 +2,12 @@
 
 use pontoon_random::{Rng, for_seeds, short_or_long};
 use pontoon_search::{
-    Matcher, Meter, Query, QueryOptions, Result, Unmetered, VectorRange, search, tag_values,
+    Matcher, Meter, Query, QueryOptions, Result, Unmetered, VectorRange, aggregate, search, tag_values,
 };
 
 use crate::memory::{MemoryIndex, show, words};
 
-const FIELDS: &str =
-    "t TEXT g TAG INDEXMISSING n NUMERIC l GEO v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
+const FIELDS: &str = "t TEXT u TEXT WEIGHT 0.3 g TAG INDEXMISSING n NUMERIC l GEO v VECTOR FLAT 6 TYPE UINT8 DIM 1 DISTANCE_METRIC L2";
 const OPTIONS: &str = "NOCONTENT PARAMS 2 v 3 DIALECT 2";
 
 /// A document's distance from the vector in `OPTIONS`.
@@ -51,8 +50,13 @@ fn point(rng: &mut Rng) -> String {
 fn document(rng: &mut Rng) -> String {
     let mut fields = vec![
         format!("t `{} {} {}`", word(rng), word(rng), word(rng)),
-        format!("g {},{}", tag(rng), tag(rng)),
-        format!("n {}", rng.below(10)),
+        format!("u `{}`", String::from_iter((0..rng.below(20)).map(|_| *rng.pick(&["x ", "x ", "runs "])))),
+        match rng.below(4) {
+            0 => format!("g {},{}", tag(rng), tag(rng)),
+            1 => format!("g {}", tag(rng).replace(*rng.pick(&["r", "ru"]), "R").replace('e', "E")),
+            _ => format!("g {}", tag(rng)),
+        },
+        format!("n {}.{}", rng.below(10), "0".repeat(if rng.one_in(30) { 200 } else { 1 })),
         format!("l `{}`", point(rng)),
         format!("v {}", rng.below(10)),
     ];
@@ -65,8 +69,8 @@ fn query(rng: &mut Rng, depth: u64) -> String {
         let depth = rng.below(depth);
         query(rng, depth)
     };
-    match if depth == 0 { rng.below(11) } else { 11 + rng.below(8) } {
-        0 => word(rng).to_string(),
+    match if depth == 0 { rng.below(14) } else { 11 + rng.below(9) } {
+        0 | 11.. if depth == 0 => word(rng).to_string(),
         1 => format!("\"{} {}\"", word(rng), word(rng)),
         2 => rng.pick(&["ru*", "*ed", "%rad%", "@g:{*ed}", "@g:{rare1*}", "@g:{xx*}"]).to_string(),
         3 | 4 => format!("@g:{{{}}}", tag(rng)),
@@ -79,6 +83,7 @@ fn query(rng: &mut Rng, depth: u64) -> String {
         11..14 => format!("({}) ({})", child(rng), child(rng)),
         14 | 15 => format!("({}) | ({})", child(rng), child(rng)),
         16 | 17 => format!("-({})", child(rng)),
+        18 => format!("({})=>{{$weight: {}}}", child(rng), rng.pick(&["0", "0.7", "3", "1e308"])),
         _ => format!("~({})", child(rng)),
     }
 }
@@ -103,7 +108,7 @@ fn random_index(rng: &mut Rng) -> MemoryIndex {
 
 #[test]
 fn plans_return_the_same_rows_as_a_full_scan() {
-    for_seeds(0..short_or_long(20, 1000), |seed| {
+    for_seeds(0..short_or_long(12, 500), |seed| {
         let rng = &mut Rng::new(seed);
         let mut index = random_index(rng);
         let digit = |id, name| index.field(id, name).map(|value| value[0] - b'0');
@@ -113,7 +118,7 @@ fn plans_return_the_same_rows_as_a_full_scan() {
         }));
         let options = QueryOptions { dialect: 2, params: &words("v 3"), ..QueryOptions::default() };
         for depth in (0..6).cycle().take(40) {
-            let text = query(rng, depth);
+            let text = if rng.one_in(15) { "*".into() } else { query(rng, depth) };
             let node = Query::parse(text.as_bytes(), &index.schema, &options, &mut Unmetered).unwrap().filter;
             let mut found = Vec::from_iter(&documents);
             found.retain(|(_, _, distance, row)| node.matches(row, &mut Distance(distance.0)).unwrap());
@@ -127,7 +132,19 @@ fn plans_return_the_same_rows_as_a_full_scan() {
             assert_eq!(count, format!("{}:", found.len()), "{text}");
 
             let (offset, count) = (rng.index(3), *rng.pick(&[1, 10, 1000]));
-            let request = if rng.one_in(2) {
+            index.run_every_plan(search, &format!("`{text}` WITHSCORES LIMIT {offset} {count} {options}"));
+            let steps = rng.pick(&[
+                "ADDSCORES",
+                "GROUPBY 1 @g REDUCE COUNT 0",
+                "LOAD 1 g GROUPBY 1 @g REDUCE COUNT 0",
+                "GROUPBY 1 @g REDUCE RANDOM_SAMPLE 2 @g 3",
+            ]);
+            index.run_every_plan(aggregate, &format!("`{text}` {steps} PARAMS 2 v 3 DIALECT 2"));
+            let request = if rng.one_in(3) {
+                found.sort_by_key(|(_, number, ..)| *number);
+                found.reverse();
+                format!("`{text}` SORTBY n DESC")
+            } else if rng.one_in(2) {
                 found.sort_by_key(|(_, number, ..)| number.unwrap_or(u8::MAX));
                 format!("`{text}` SORTBY n")
             } else {
@@ -161,7 +178,10 @@ fn queries_read_and_hold_only_what_they_need() {
         ("* INKEYS 3 7 2999 3000", "2: 7 2999", 0, 2),
         ("@g:{id*}", "3000: 0 1", 3000, 2),
         ("`*=>[KNN 2 @v $v]`", "2: 3 13", 3000, 2),
-        ("@g:{all} SORTBY n DESC", "3000: 2999 2998", 3000, 3002),
+        ("@g:{all} SORTBY n DESC", "3000: 2999 2998", 3002, 2),
+        ("* SORTBY n DESC", "3000: 2999 2998", 34, 2),
+        ("@g:{of500} SORTBY n DESC", "3: 2500 1500", 3, 5),
+        ("`@n:[0 99]` SORTBY n DESC", "100: 99 98", 3300, 2),
     ] {
         assert_eq!(index.search(&format!("{request} LIMIT 0 2 {OPTIONS}")), reply, "{request}");
         let usage = index.usage;
@@ -175,6 +195,60 @@ fn queries_read_and_hold_only_what_they_need() {
     assert!(index.usage.peak_bytes < 20_000);
     assert_eq!(index.aggregate("* LOAD 1 n LIMIT 1 1"), "2: {n 1}");
     assert_eq!(index.usage.rows, 2);
+}
+
+#[test]
+fn ranking_and_counting_read_only_the_rows_of_the_reply() {
+    let mut index = MemoryIndex::new(FIELDS);
+    for id in 0..2000 {
+        let (word, padding) = (["red", "bed", "blue", "runs"][id % 4], "x ".repeat(id % 41));
+        index.insert(id as u64, &format!("t `{word} {padding}` g {}", ["Yes", "yes", "no"][id % 3]));
+    }
+    index.change(1999, None);
+    // Matching and ranking each read the query's lists once, and ranking some of the lengths.
+    for (query, postings) in
+        [("red", 500), ("red | run | (bed x)", 3500), ("%led%", 1000), ("@g:{no} ~red", 1200)]
+    {
+        index.run_every_plan(search, &format!("`{query}` WITHSCORES {OPTIONS}"));
+        let usage = index.usage;
+        assert!(usage.rows == 10 && usage.postings < 2 * postings + 2000, "{query}: {usage:?}");
+    }
+    assert_eq!(index.search("red NOCONTENT LIMIT 0 1"), "500: 0");
+    assert_eq!(index.usage.postings, 2 * 500 + 32, "no later document can win, whatever its length");
+    let counts = index.aggregate("* GROUPBY 1 @g REDUCE COUNT 0 AS c");
+    assert_eq!((&counts[..], index.usage.rows), ("3: {g Yes c 667} {g no c 666} {g yes c 666}", 3));
+    assert_eq!((&index.search("* LIMIT 0 0")[..], index.usage.postings), ("1999:", 32));
+}
+
+#[test]
+fn fuzzy_search_skips_no_match() {
+    for_seeds(0..short_or_long(4, 200), |seed| {
+        let rng = &mut Rng::new(seed);
+        // The bytes of two accented letters, and one that isn't UTF-8.
+        let letters = ["b", "c", "d", "\u{c3}\u{a4}", "\u{c3}\u{b6}", "\u{ff}"];
+        let mut word = |letters: &[&str]| String::from_iter((0..=rng.below(6)).map(|_| *rng.pick(letters)));
+        let mut index = MemoryIndex::new("t TEXT NOSTEM INDEXEMPTY");
+        index.insert(0, "t ``");
+        for id in 1..400 {
+            index.insert(id, &format!("t {}", word(&letters).repeat(if id % 50 == 0 { 100 } else { 1 })));
+        }
+        for marks in ["%", "%%", "%%%"].repeat(5) {
+            index.run_every_plan(
+                search,
+                &format!("{marks}{}{marks} LIMIT 0 400 {OPTIONS}", word(&letters[..5])),
+            );
+        }
+    });
+}
+
+#[test]
+fn fuzzy_search_skips_most_words() {
+    let mut index = MemoryIndex::new("t TEXT NOSTEM");
+    for id in 0..30 {
+        index.insert(id, &format!("t `{}`", String::from_iter((0..1000).map(|n| format!("{id:02}{n:03} ")))));
+    }
+    assert_eq!(index.search("%17x123% NOCONTENT"), "1: 17");
+    assert!(index.usage.names < 2000, "{:?}", index.usage);
 }
 
 #[test]

@@ -42,6 +42,9 @@ pub(crate) const LIST: u8 = 4;
 /// Name of the *due list*, which orders documents by the time at which their postings become
 /// outdated. The names of all other posting lists are longer.
 pub(crate) const DUE_LIST: &[u8] = b"";
+/// Name of the *dictionary*, which has the names of all lists of words. A fuzzy search jumps
+/// hundreds of times, and a jump in this tree is much cheaper than a new scan of the store.
+pub(crate) const DICTIONARY: &[u8] = b"\xff\xfe";
 /// Order in the due list of a removed document. The value counts the postings already purged.
 pub(crate) const REMOVED: u64 = 0;
 /// Value in the due list of a document that expires as a whole.
@@ -343,7 +346,7 @@ impl Encoding for RowRecord {
             Ok((field, Chunked::new(ValueId(from.varint()?), from.varint_u32()?.into())))
         })?;
         let last_field = vectors.iter().map(|(field, _)| *field).max();
-        match Row::decode(from.bytes()?) {
+        match Row::open(from.bytes()?) {
             Ok(row) if last_field.is_none_or(|field| field < row.field_count()) => {
                 Ok(RowRecord::Indexed(row, vectors))
             }

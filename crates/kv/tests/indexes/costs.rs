@@ -47,7 +47,7 @@ fn the_price_of_a_query_in_the_log_is_frozen() {
         "FT.TAGVALS i user",
     ]
     .map(|line| steps_in_log(&mut group, line));
-    assert_eq!(steps, [194, 98, 55, 1066, 57, 2050, 465, 1443, 1925, 669, 955, 4232]);
+    assert_eq!(steps, [194, 98, 55, 1064, 57, 2048, 464, 1453, 1935, 669, 956, 4232]);
 }
 
 #[test]

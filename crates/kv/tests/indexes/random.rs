@@ -54,6 +54,7 @@ fn queries_agree_with_a_scan_after_every_kind_of_change() {
             for index in indexes(run.group.machine.store()).unwrap() {
                 run.check(&index);
             }
+            run.compare_with_log();
         }
         run.check_leaks();
         seen.borrow_mut().extend(run.seen);
@@ -306,6 +307,28 @@ impl Run {
         assert_eq!(tags.into_iter().map(text).collect::<BTreeSet<_>>(), expected);
         self.seen.extend(index.progress.map(|_| "backfill"));
         self.seen.extend((failures > 0).then_some("failure"));
+    }
+
+    /// Checks that the planner's order, scores and counts are those that the log gets from rows.
+    fn compare_with_log(&mut self) {
+        let (name, ..) = self.rng.pick(&INDEXES);
+        let query = if self.rng.one_in(3) { "*".into() } else { Query::draw(&mut self.rng, 1).text };
+        let (verb, options) = self.rng.pick(&[
+            ("SEARCH", "WITHSCORES LIMIT 0 3"),
+            ("SEARCH", "SORTBY n DESC LIMIT 1 3"),
+            ("SEARCH", "INKEYS 3 a0 b0 c1"),
+            ("AGGREGATE", "GROUPBY 1 @g REDUCE COUNT 0"),
+        ]);
+        let query = command(&format!("FT.{verb} {name} '{query}' {options} PARAMS 2 v aa DIALECT 2"));
+        // A copy leaves the run's background work pending. The first entry updates its clock.
+        let machine = open(self.group.machine.store().clone());
+        let mut copy = Group { machine, ..self.group };
+        let mut execute = |command: Command| {
+            let entry = Entry { term: copy.machine.applied().term, ..entry_of(&copy, [command]) };
+            (last_reply(&mut copy, entry), copy.machine.read(&query).unwrap())
+        };
+        let (_, planned) = execute(command("DBSIZE"));
+        assert_eq!(execute(query.clone()).0, planned, "{query:?}");
     }
 
     /// Checks that deleting all keys and indexes leaves none of their records.

@@ -1,6 +1,6 @@
 //! `FT.AGGREGATE`: parses its clauses, and resolves them into a [`Pipeline`].
 
-use std::mem;
+use std::{collections::BTreeMap, mem};
 
 use bytes::Bytes;
 use pontoon_resp::Reply;
@@ -9,6 +9,7 @@ use super::{
     columns::{Columns, Source, property_error},
     context::Context,
     expression::Expression,
+    facets,
     group::{Groups, Reducer},
     pipeline::{Pipeline, Step, Window},
     request::{Page, Request, alias, property},
@@ -52,15 +53,24 @@ pub fn aggregate(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) ->
     }
 
     let input = builder.earlier.first().unwrap_or(&builder.columns);
-    let mut pipeline = Pipeline::new(builder.steps, &builder.columns);
     let mut selection = Selection::open(context, &query, None)?;
+    if let (Some((_, Some(scorer))), None) = (&mut scores, &query.knn) {
+        scorer.use_postings(context)?;
+    }
+    let counts = match (&builder.steps[..], &input.sources[..]) {
+        ([Step::Group(groups), ..], [column]) if groups.only_counts() => {
+            facets::merge_equal(context, &mut selection, column)?
+        }
+        _ => BTreeMap::new(),
+    };
+    let mut pipeline = Pipeline::new(builder.steps, &builder.columns);
     while let Some(id) = selection.next(context)? {
         let mut record = input.read(context, id, request.options.dialect)?;
         if let Some((column, scorer)) = &mut scores {
-            let score = scorer.as_mut().map_or(Ok(0.0), |scorer| scorer.score(context, id))?;
+            let score = scorer.as_mut().map_or(Ok(0.0), |scorer| scorer.score_next(context, id, None))?;
             record[*column] = Some(Value::Computed(score));
         }
-        pipeline.push(context, record)?;
+        pipeline.push(context, record, counts.get(&id).copied().unwrap_or(1))?;
         if pipeline.is_satisfied() {
             break;
         }

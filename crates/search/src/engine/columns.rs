@@ -246,7 +246,7 @@ fn sort_value(context: &mut Context, field: FieldId, id: u64) -> Result<Option<V
         SortValue::NotStored => {
             let mut loaded =
                 context.index.load(row.key(), std::slice::from_ref(&definition.path), Matches::First)?;
-            loaded.pop().flatten().map(|content| value_of(content, false))
+            loaded.pop().flatten().map(|content| value_of(content, definition.kind == FieldKind::Numeric))
         }
     };
     match value {

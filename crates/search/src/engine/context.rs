@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::selection::Keys;
-use crate::{Corrections, Index, Meter, Result, Row, Schema, Strategy, Unindexed};
+use crate::{Corrections, Index, Meter, Pattern, Result, Row, Schema, Strategy, Unindexed};
 
 /// Number of bytes that can be copied for the price of an element.
 const BYTES_PER_ELEMENT: usize = 16;
@@ -14,8 +14,10 @@ pub(super) struct Context<'a> {
     pub(super) index: &'a mut dyn Index,
     pub(super) schema: &'a Schema,
     /// Ids whose postings don't count, in ascending order.
-    hidden: Vec<u64>,
+    pub(super) hidden: Vec<u64>,
     pub(super) unindexed: BTreeMap<u64, Unindexed>,
+    /// The lists that the plan has found for each pattern of the query, unless there are too many.
+    pub(super) expansions: BTreeMap<*const Pattern, Vec<Vec<u8>>>,
     /// Matching, scoring and loading all need the same row in turn.
     last_row: Option<(u64, Row)>,
     held_bytes: usize,
@@ -28,7 +30,16 @@ impl<'a> Context<'a> {
         hidden.sort_unstable();
         let held_bytes = 8 * hidden.len() + documents.iter().map(Unindexed::bytes).sum::<usize>();
         let unindexed = documents.into_iter().map(|document| (document.id, document)).collect();
-        Ok(Context { index, schema, hidden, unindexed, last_row: None, held_bytes, temporary_bytes: 0 })
+        Ok(Context {
+            index,
+            schema,
+            hidden,
+            unindexed,
+            expansions: BTreeMap::new(),
+            last_row: None,
+            held_bytes,
+            temporary_bytes: 0,
+        })
     }
 
     pub(super) fn is_hidden(&self, id: u64) -> bool {
@@ -74,11 +85,11 @@ impl<'a> Context<'a> {
         prefix: &[u8],
         mut visit: impl FnMut(&mut Self, &[u8]) -> Result<()>,
     ) -> Result<()> {
-        let mut names = self.index.list_names(prefix, None, NAMES_PER_BATCH)?;
+        let mut names = self.index.list_names(prefix, prefix, NAMES_PER_BATCH)?;
         loop {
             names.iter().try_for_each(|name| visit(self, name))?;
             let Some(last) = names.get(NAMES_PER_BATCH - 1) else { return Ok(()) };
-            names = self.index.list_names(prefix, Some(last), NAMES_PER_BATCH)?;
+            names = self.index.list_names(prefix, &[last, &[0][..]].concat(), NAMES_PER_BATCH)?;
         }
     }
 

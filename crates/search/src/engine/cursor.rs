@@ -16,6 +16,8 @@ pub(super) const END: u64 = u64::MAX;
 const BATCH_MIN: usize = 4;
 const BATCH_FIRST: usize = 32;
 pub(super) const BATCH_MAX: usize = 256;
+/// A scan can read more, because it keeps no batch.
+pub(super) const SCAN_BATCH: usize = 1024;
 const POSTING_BYTES: usize = 24;
 
 /// A set of ids that can be probed in ascending order.
@@ -160,6 +162,6 @@ pub(super) fn scan(
         visit(context, &batch)?;
         let Some(last) = batch.get(requested - 1) else { return Ok(()) };
         from = (last.order, last.id.checked_add(1).ok_or(Error::Corrupt)?);
-        requested = BATCH_MAX;
+        requested = SCAN_BATCH.min(4 * requested);
     }
 }

@@ -29,8 +29,13 @@ pub(super) struct Groups {
 }
 
 impl Groups {
+    /// Whether every reducer is `COUNT`, which alone accepts several copies of a record at once.
+    pub(super) fn only_counts(&self) -> bool {
+        self.reducers.iter().all(|reducer| matches!(reducer.initial, State::Count(_)))
+    }
+
     /// Adds a record to its group. If keys are lists, there's one for each combination of elements.
-    pub(super) fn push(&mut self, context: &mut Context, record: &Record) -> Result<()> {
+    pub(super) fn push(&mut self, context: &mut Context, record: &Record, copies: u64) -> Result<()> {
         let choices = Vec::from_iter(self.keys.iter().map(|column| match record.get(*column) {
             Some(Some(Value::List(values))) => values,
             Some(Some(value)) => slice::from_ref(value),
@@ -42,7 +47,7 @@ impl Groups {
                 .iter()
                 .zip(&chosen)
                 .map(|(values, at)| values.get(*at).cloned().unwrap_or(Value::Null));
-            self.add(context, key.collect(), record)?;
+            self.add(context, key.collect(), record, copies)?;
             let Some(next) = (0..chosen.len()).find(|key| chosen[*key] + 1 < choices[*key].len()) else {
                 return Ok(());
             };
@@ -51,7 +56,7 @@ impl Groups {
         }
     }
 
-    fn add(&mut self, context: &mut Context, key: Vec<Value>, record: &Record) -> Result<()> {
+    fn add(&mut self, context: &mut Context, key: Vec<Value>, record: &Record, copies: u64) -> Result<()> {
         let key_bytes: usize = key.iter().map(Value::bytes).sum();
         context.spend_on_bytes(search_bytes(key_bytes, self.groups.len()))?;
         let states = match self.groups.entry(key) {
@@ -64,7 +69,7 @@ impl Groups {
         for (reducer, state) in self.reducers.iter().zip(states) {
             context.start_record();
             let value = reducer.column.map_or(Ok(None), |column| copy_value(context, record, column))?;
-            state.add(context, value.unwrap_or(Value::Null), record)?;
+            state.add(context, value.unwrap_or(Value::Null), record, copies)?;
         }
         Ok(())
     }
@@ -135,11 +140,11 @@ enum State {
 }
 
 impl State {
-    fn add(&mut self, context: &mut Context, value: Value, record: &Record) -> Result<()> {
+    fn add(&mut self, context: &mut Context, value: Value, record: &Record, copies: u64) -> Result<()> {
         context.spend(1)?;
         let bytes = value.bytes();
         match (self, value.to_number()) {
-            (State::Count(count), _) => *count += 1,
+            (State::Count(count), _) => *count += copies,
             (State::First { by, best }, _) => {
                 let key = match by {
                     Some((column, direction)) => direction.key(copy_value(context, record, *column)?),

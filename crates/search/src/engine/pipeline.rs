@@ -68,7 +68,8 @@ impl<'a> Pipeline<'a> {
         Pipeline { steps: steps.into(), output, rows: Vec::new() }
     }
 
-    pub(super) fn push(&mut self, context: &mut Context, mut record: Record) -> Result<()> {
+    /// Processes a record. It may stand for several `copies` if the first step only counts them.
+    pub(super) fn push(&mut self, context: &mut Context, mut record: Record, copies: u64) -> Result<()> {
         context.spend_on_bytes(self.steps.len())?;
         for step in &mut self.steps {
             match step {
@@ -81,7 +82,7 @@ impl<'a> Pipeline<'a> {
                         return Ok(());
                     }
                 }
-                Step::Group(groups) => return groups.push(context, &record),
+                Step::Group(groups) => return groups.push(context, &record, copies),
                 Step::Window(window) => match window.push(context, record)? {
                     Some(passed) => record = passed,
                     None => return Ok(()),
@@ -113,7 +114,7 @@ impl<'a> Pipeline<'a> {
                     total = None;
                     for record in groups.into_records() {
                         context.start_record();
-                        self.push(context, record)?;
+                        self.push(context, record, 1)?;
                     }
                 }
                 Step::Window(mut window) => {
@@ -122,7 +123,7 @@ impl<'a> Pipeline<'a> {
                         let Some(record) = window.top.pop(context) else { break };
                         if position >= window.page.offset {
                             context.start_record();
-                            self.push(context, record)?;
+                            self.push(context, record, 1)?;
                         }
                     }
                 }

@@ -8,9 +8,10 @@ use super::{
     context::Context,
     cursor::{Cursor, IdSet, ListCursor, scan},
     distance::Target,
+    ranking::LISTS_MAX,
     selection::Keys,
 };
-use crate::{ListEntry, Meter, Node, Result, geo::Point, list};
+use crate::{ListEntry, Meter, Node, Pattern, Result, geo::Point, list, query::fuzzy};
 
 /// The estimate of a cursor that may also contain ids of no document.
 pub(super) const UNBOUNDED: u64 = u64::MAX;
@@ -21,6 +22,10 @@ const PATTERN_COST: u64 = 4096;
 
 /// Price of a distance on the Earth's surface, in elements.
 const GEO_ELEMENTS: u64 = 4;
+/// Memory of a list's name, apart from its bytes.
+const NAME_BYTES: usize = 64;
+/// Number of words that a fuzzy search reads at once, which takes about as long as finding them.
+const FUZZY_BATCH: usize = 32;
 
 pub(super) struct Plan {
     /// Contains at least every stored document that matches.
@@ -146,21 +151,59 @@ impl Plan {
                 })?;
             }
             Node::Pattern(pattern) => {
-                for prefix in pattern.prefixes() {
-                    context.for_each_list(&prefix, |context, name| {
-                        match pattern.matches_list(name, context)? {
-                            Some(false) => return Ok(()),
-                            Some(true) => {}
-                            None => is_exact = false,
-                        }
-                        scan(context, name, 0..=0, &mut insert_all)
-                    })?;
+                let mut lists = Vec::new();
+                is_exact = expand(context, pattern, |context, name| {
+                    if pattern.is_text && lists.len() <= LISTS_MAX {
+                        context.hold(NAME_BYTES + name.len())?;
+                        lists.push(name.to_vec());
+                    }
+                    scan(context, name, 0..=0, &mut insert_all)
+                })?;
+                if pattern.is_text && is_exact && lists.len() <= LISTS_MAX {
+                    context.expansions.insert(pattern, lists);
                 }
             }
             _ => return Ok(Plan::everything().inexact()),
         }
         Ok(Plan { estimate: ids.len(), cursor: Cursor::Set(ids), is_exact })
     }
+}
+
+/// Visits each list that may match a pattern, and returns whether all of them certainly do.
+fn expand(
+    context: &mut Context,
+    pattern: &Pattern,
+    mut visit: impl FnMut(&mut Context, &[u8]) -> Result<()>,
+) -> Result<bool> {
+    let mut is_exact = true;
+    for prefix in pattern.prefixes() {
+        let Some((word, distance)) = pattern.fuzzy() else {
+            context.for_each_list(&prefix, |context, name| {
+                let is_match = pattern.matches_list(name, context)?;
+                is_exact &= is_match.is_some();
+                if is_match == Some(false) { Ok(()) } else { visit(context, name) }
+            })?;
+            continue;
+        };
+        // The empty word never matches.
+        let mut next = vec![0];
+        loop {
+            let names = context.index.list_names(&prefix, &[&prefix[..], &next].concat(), FUZZY_BATCH)?;
+            for (name, term) in names.iter().map(|name| (name, &name[prefix.len()..])) {
+                if *term >= *next {
+                    context.spend(4 + (word.len() * term.len()) as u64 / 8)?;
+                    next = match fuzzy::skip(word, distance, term) {
+                        Some(next) => next,
+                        None => visit(context, name).map(|()| [term, &[0]].concat())?,
+                    };
+                }
+            }
+            if names.len() < FUZZY_BATCH {
+                break;
+            }
+        }
+    }
+    Ok(is_exact)
 }
 
 /// Estimates the cost of the bitmaps that a node needs before it can yield its first id.

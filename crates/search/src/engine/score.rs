@@ -1,9 +1,10 @@
-//! Relevance scores, by Okapi BM25.
+//! Relevance scores, by Okapi BM25. This module defines them on rows, and [`Ranker`] computes the
+//! same bits from postings.
 
 use std::collections::BTreeMap;
 
-use super::{context::Context, distance::document_matches};
-use crate::{Meter, Node, Posting, Result, Statistics, list};
+use super::{context::Context, distance::document_matches, ranking::Ranker};
+use crate::{Meter, Node, Result, Statistics, list, row::Entry};
 
 /// How slowly repeated occurrences of a term lose their effect.
 const K1: f64 = 1.2;
@@ -14,6 +15,7 @@ pub(super) struct Scorer<'q> {
     query: &'q Node,
     statistics: Statistics,
     list_lengths: BTreeMap<Vec<u8>, u64>,
+    ranker: Option<Ranker<'q>>,
 }
 
 impl<'q> Scorer<'q> {
@@ -23,14 +25,34 @@ impl<'q> Scorer<'q> {
         if !is_ranked(query) {
             return Ok(None);
         }
-        Ok(Some(Scorer { query, statistics: context.index.statistics()?, list_lengths: BTreeMap::new() }))
+        Ok(Some(Scorer {
+            query,
+            statistics: context.index.statistics()?,
+            list_lengths: BTreeMap::new(),
+            ranker: None,
+        }))
+    }
+
+    /// Lets [`Scorer::score_next`] avoid rows, if the query's finished plan allows that.
+    pub(super) fn use_postings(&mut self, context: &mut Context) -> Result<()> {
+        self.ranker = Ranker::open(context, self.query, self.statistics)?;
+        Ok(())
+    }
+
+    /// Like [`Scorer::score`], for ascending ids. If the score is at most `floor`, the result may
+    /// be any number up to `floor`.
+    pub(super) fn score_next(&mut self, context: &mut Context, id: u64, floor: Option<f64>) -> Result<f64> {
+        match &mut self.ranker {
+            Some(ranker) if !context.unindexed.contains_key(&id) => {
+                ranker.score(context, id, floor).map(defined)
+            }
+            _ => self.score(context, id),
+        }
     }
 
     pub(super) fn score(&mut self, context: &mut Context, id: u64) -> Result<f64> {
         let length = context.row(id)?.length();
-        // Huge weights can produce a NaN, whose bits vary by CPU and must not reach a reply.
-        let score = context.schema.score * self.score_node(context, self.query, id, length)?;
-        Ok(if score.is_nan() { 0.0 } else { score })
+        Ok(defined(context.schema.score * self.score_node(context, self.query, id, length)?))
     }
 
     fn score_node(&mut self, context: &mut Context, node: &Node, id: u64, length: u32) -> Result<f64> {
@@ -41,12 +63,12 @@ impl<'q> Scorer<'q> {
             Node::Not(_) => {}
             Node::Weighted(weight, child) => score = weight * self.score_node(context, child, id, length)?,
             Node::Term(term) => {
-                let postings = node.frequencies(&row, context)?;
-                score = self.score_term(context, &term.lists, &postings, length)?;
+                let entries = node.entries(&row, context)?;
+                score = self.score_term(context, &term.lists, &entries, length)?;
             }
             Node::Pattern(_) => {
-                for posting in node.frequencies(&row, context)? {
-                    score += self.score_term(context, &[posting.list.to_vec()], &[posting], length)?;
+                for entry in node.entries(&row, context)? {
+                    score += self.score_term(context, &[entry.list().into()], &[entry], length)?;
                 }
             }
             _ => {
@@ -62,17 +84,16 @@ impl<'q> Scorer<'q> {
         Ok(score)
     }
 
-    /// Scores a term that has these lists, for a document with these postings and `length` words.
+    /// Scores a term that has these lists, for a document with these entries and `length` words.
     fn score_term(
         &mut self,
         context: &mut Context,
         lists: &[Vec<u8>],
-        postings: &[Posting],
+        entries: &[Entry],
         length: u32,
     ) -> Result<f64> {
-        let weight = |posting: &Posting| context.schema.fields[list::field(&posting.list)].weight();
-        let frequency: f64 =
-            postings.iter().map(|posting| weight(posting) * f64::from(posting.frequency)).sum();
+        let weight = |entry: &Entry| context.schema.fields[list::field(entry.name)].weight();
+        let frequency: f64 = entries.iter().map(|entry| weight(entry) * f64::from(entry.frequency())).sum();
         if frequency == 0.0 {
             return Ok(0.0);
         }
@@ -85,13 +106,32 @@ impl<'q> Scorer<'q> {
             }
             containing += self.list_lengths[name] as f64;
         }
-        let documents = self.statistics.documents as f64;
-        // A document that has the term in several fields was counted for each.
-        let containing = documents.min(containing);
-        let rarity = libm::log(1.0 + (documents - containing + 0.5) / (containing + 0.5));
-        let relative_length = f64::from(length) * documents / self.statistics.length.max(1) as f64;
-        Ok(rarity * frequency * (K1 + 1.0) / (frequency + K1 * (1.0 - B + B * relative_length)))
+        let half_frequency = half_frequency(self.statistics, length.into());
+        Ok(term_score(rarity(self.statistics, containing), frequency, half_frequency))
     }
+}
+
+/// Returns the importance of a term whose lists have this total length.
+pub(super) fn rarity(statistics: Statistics, postings: f64) -> f64 {
+    let documents = statistics.documents as f64;
+    // A document that has the term in several fields was counted for each.
+    let containing = documents.min(postings);
+    libm::log(1.0 + (documents - containing + 0.5) / (containing + 0.5))
+}
+
+/// Returns the frequency at which a term gets half its highest score, in a document of this length.
+pub(super) fn half_frequency(statistics: Statistics, length: u64) -> f64 {
+    let relative_length = length as f64 * statistics.documents as f64 / statistics.length.max(1) as f64;
+    K1 * (1.0 - B + B * relative_length)
+}
+
+pub(super) fn term_score(rarity: f64, frequency: f64, half_frequency: f64) -> f64 {
+    if frequency == 0.0 { 0.0 } else { rarity * frequency * (K1 + 1.0) / (frequency + half_frequency) }
+}
+
+/// Huge weights can produce a NaN, whose bits vary by CPU and must not reach a reply.
+fn defined(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
 }
 
 fn is_ranked(node: &Node) -> bool {

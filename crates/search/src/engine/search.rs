@@ -1,6 +1,6 @@
 //! `FT.SEARCH`.
 
-use std::{collections::BTreeSet, iter, mem};
+use std::{collections::BTreeSet, mem};
 
 use bytes::Bytes;
 use pontoon_resp::Reply;
@@ -8,13 +8,14 @@ use pontoon_resp::Reply;
 use super::{
     columns::{Columns, Source, property_error, push_cell, table},
     context::Context,
+    order,
     request::{Page, Request, alias},
     score::Scorer,
     selection::{Keys, Selection},
-    top::{Direction, Top},
+    top::Direction,
     value::{Value, View},
 };
-use crate::{Arguments, Error, Index, KeyType, Meter, Node, Result, Schema};
+use crate::{Arguments, Error, Index, KeyType, Node, Result, Schema};
 
 /// Executes `FT.SEARCH` with the arguments after the index name.
 ///
@@ -39,13 +40,13 @@ pub fn search(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) -> Re
     let mut scorer = Scorer::new(context, &query.filter)?;
 
     let selection = Selection::open(context, &query, options.keys)?;
-    let order = match (&sort, &mut scorer) {
-        _ if options.page.count == 0 => Order::Selection,
-        (Some((source, direction)), _) => Order::Value(source, *direction),
-        (None, Some(scorer)) if query.knn.is_none() => Order::Score(scorer),
-        (None, _) => Order::Selection,
-    };
-    let (total, ids) = find_page(context, selection, order, options.page)?;
+    let page = options.page;
+    let (total, ids) = match (&sort, &mut scorer) {
+        _ if page.count == 0 => order::as_selected(context, selection, page),
+        (Some((source, direction)), _) => order::by_value(context, selection, source, *direction, page),
+        (None, Some(scorer)) if query.knn.is_none() => order::by_score(context, selection, scorer, page),
+        (None, _) => order::as_selected(context, selection, page),
+    }?;
 
     let mut cells = Vec::new();
     for id in ids {
@@ -175,49 +176,6 @@ impl<'a> Options<'a> {
         }
         Ok(columns)
     }
-}
-
-enum Order<'s, 'q> {
-    Selection,
-    Score(&'s mut Scorer<'q>),
-    Value(&'s Source<'q>, Direction),
-}
-
-/// Returns the number of selected documents, and the ids on a page.
-fn find_page(
-    context: &mut Context,
-    mut selection: Selection,
-    mut order: Order,
-    page: Page,
-) -> Result<(u64, Vec<u64>)> {
-    let known_total = if matches!(order, Order::Selection) { selection.known_total(context) } else { None };
-    let mut top = Top::new(page.end());
-    let mut ids = Vec::new();
-    let mut seen = 0;
-    while (known_total.is_none() || seen < page.end())
-        && let Some(id) = selection.next(context)?
-    {
-        seen += 1;
-        let (key, tiebreaker) = match &mut order {
-            Order::Selection => {
-                if page.offset < seen && seen <= page.end() {
-                    context.hold(2 * size_of::<u64>())?;
-                    ids.push(id);
-                }
-                continue;
-            }
-            Order::Score(scorer) => {
-                (Direction::Descending.key(Some(Value::Computed(scorer.score(context, id)?))), seen)
-            }
-            Order::Value(source, direction) => {
-                (direction.key(source.read(context, id)?), direction.tiebreaker(seen))
-            }
-        };
-        let bytes = key.bytes();
-        top.offer(context, (key, tiebreaker), id, bytes)?;
-    }
-    ids.extend(iter::from_fn(|| top.pop(context)).skip(page.offset as usize));
-    Ok((known_total.unwrap_or(seen), ids))
 }
 
 /// Formats a value for `WITHSORTKEYS`.

@@ -4,9 +4,10 @@ use std::{collections::BTreeSet, vec};
 
 use super::{
     context::Context,
-    cursor::{BATCH_MAX, Cursor, END, ListCursor},
+    cursor::{BATCH_MAX, Cursor, END, ListCursor, scan},
     distance::{Target, document_matches},
     fixed,
+    members::Members,
     plan::{Plan, UNBOUNDED},
     top::Top,
     value::Ordered,
@@ -19,6 +20,8 @@ pub(super) type Keys<'a> = BTreeSet<&'a [u8]>;
 pub(super) enum Selection<'q> {
     /// Ids in ascending order.
     Filtered(Box<Filter<'q>>),
+    /// The ids of a filter that a plan has [collected](Selection::collect).
+    Collected(Members),
     /// Ids that were all found in advance. Those of `KNN` have the nearest first.
     Listed(vec::IntoIter<u64>),
 }
@@ -47,20 +50,46 @@ impl<'q> Selection<'q> {
     pub(super) fn next(&mut self, context: &mut Context) -> Result<Option<u64>> {
         match self {
             Selection::Filtered(filter) => filter.next(context),
+            Selection::Collected(members) => Ok(members.pop_first()),
             Selection::Listed(ids) => Ok(ids.next()),
         }
+    }
+
+    /// Runs a filter that hasn't started to its end, and keeps its ids. Returns `None` for others.
+    pub(super) fn collect(&mut self, context: &mut Context) -> Result<Option<&mut Members>> {
+        if let Selection::Filtered(filter) = self {
+            let mut members = Members::default();
+            if filter.is_everything() && context.unindexed.is_empty() {
+                scan(context, list::ALL, 0..=0, |context, batch| {
+                    batch.iter().try_for_each(|posting| {
+                        if context.is_hidden(posting.id) { Ok(()) } else { members.push(context, posting.id) }
+                    })
+                })?;
+            } else {
+                while let Some(id) = filter.next(context)? {
+                    members.push(context, id)?;
+                }
+            }
+            *self = Selection::Collected(members);
+        }
+        Ok(if let Selection::Collected(members) = self { Some(members) } else { None })
+    }
+
+    /// Returns the number of documents if the filter selects all of them.
+    pub(super) fn total_of_everything(&self, context: &Context) -> Option<u64> {
+        let Selection::Filtered(filter) = self else { return None };
+        let stored = filter.universe.as_ref()?.len.saturating_sub(context.hidden.len() as u64);
+        filter.is_everything().then_some(stored + context.unindexed.len() as u64)
     }
 
     /// Returns the number of selected documents, if it's known without visiting them.
     pub(super) fn known_total(&self, context: &Context) -> Option<u64> {
         let Selection::Filtered(filter) = self else { return None };
-        if !filter.plan.is_exact || filter.keys.is_some() || context.has_corrections() {
-            return None;
-        }
-        match (filter.node, &filter.plan.cursor) {
-            (Node::All, _) => filter.universe.as_ref().map(|all| all.len),
-            (_, Cursor::List(_) | Cursor::Set(_)) => Some(filter.plan.estimate),
-            _ => None,
+        match filter.plan {
+            Plan { cursor: Cursor::List(_) | Cursor::Set(_), estimate, is_exact: true } => {
+                (!context.has_corrections()).then_some(estimate)
+            }
+            _ => self.total_of_everything(context),
         }
     }
 }
@@ -76,6 +105,10 @@ pub(super) struct Filter<'q> {
 }
 
 impl Filter<'_> {
+    fn is_everything(&self) -> bool {
+        matches!(self.node, Node::All) && self.keys.is_none()
+    }
+
     fn next(&mut self, context: &mut Context) -> Result<Option<u64>> {
         while self.next_id != END {
             let id = self.next_id;
@@ -106,7 +139,7 @@ impl Filter<'_> {
         let target = Target::new(context, knn.field, &knn.vector)?;
         let mut nearest = Top::new(knn.count);
         let mut batch = Vec::with_capacity(BATCH_MAX);
-        let selects_all = matches!(self.node, Node::All) && self.keys.is_none() && !context.has_corrections();
+        let selects_all = self.is_everything() && !context.has_corrections();
         while self.next_id != END {
             if selects_all && let Some(all) = &mut self.universe {
                 all.seek(context, self.next_id)?;

@@ -36,6 +36,15 @@ impl<K: Ord, V> Top<K, V> {
         context.hold(ENTRY_BYTES + bytes)
     }
 
+    /// Returns the key that a new entry must be below, or `None` while there is room.
+    pub(super) fn limit(&self) -> Option<&K> {
+        if self.entries.len() as u64 == self.len_max {
+            self.entries.last_key_value().map(|(key, _)| key)
+        } else {
+            None
+        }
+    }
+
     /// Removes the smallest entry, and releases its memory.
     pub(super) fn pop(&mut self, context: &mut Context) -> Option<V> {
         let (_, (value, bytes)) = self.entries.pop_first()?;

@@ -1,7 +1,7 @@
 //! Evaluating a query on a single row, which defines what the query means.
 
 use super::{Node, VectorRange};
-use crate::{Error, FieldId, Meter, Posting, Result, Row, geo::Point, list, row::Entry};
+use crate::{Error, FieldId, Meter, Result, Row, geo::Point, list, row::Entry};
 
 /// Maximum number of word positions that a query may collect from one row. This bounds its memory.
 const POSITIONS_MAX: usize = 1 << 20;
@@ -20,12 +20,8 @@ impl Node {
         Evaluation { row, matcher, positions: Vec::new() }.matches(self, false)
     }
 
-    /// Returns the postings of a row that this leaf matches.
-    pub fn frequencies<'a>(&self, row: &'a Row, meter: &mut dyn Meter) -> Result<Vec<Posting<'a>>> {
-        Ok(self.entries(row, meter)?.into_iter().map(Entry::posting).collect())
-    }
-
-    fn entries<'a>(&self, row: &'a Row, meter: &mut dyn Meter) -> Result<Vec<Entry<'a>>> {
+    /// Returns the entries of a row that this leaf matches.
+    pub(crate) fn entries<'a>(&self, row: &'a Row, meter: &mut dyn Meter) -> Result<Vec<Entry<'a>>> {
         let scan = |field: FieldId, meter: &mut dyn Meter| {
             let section = row.section(field);
             meter.spend(2 + (field + section.encoded_entries.len()) as u64 / 8).map(|()| section.entries())

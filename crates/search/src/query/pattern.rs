@@ -44,6 +44,11 @@ impl Pattern {
         list::term(name).map(|term| self.matches_term(term, meter)).transpose()
     }
 
+    /// Returns the word and the greatest edit distance of a fuzzy pattern.
+    pub(crate) fn fuzzy(&self) -> Option<(&str, usize)> {
+        if let Shape::Fuzzy { word, distance } = &self.shape { Some((word, *distance)) } else { None }
+    }
+
     pub(super) fn matches_term(&self, term: &[u8], meter: &mut dyn Meter) -> Result<bool> {
         meter.spend(1)?;
         match &self.shape {

@@ -14,7 +14,7 @@ const MISSING: u8 = 0;
 const NULL: u8 = 1;
 const BOOL: u8 = 2;
 const NUMBER: u8 = 3;
-const STRING: u8 = 4;
+pub(super) const STRING: u8 = 4;
 const OTHER: u8 = 5;
 
 /// The content of a hash field, or the result of a JSON path.

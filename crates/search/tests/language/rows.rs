@@ -63,16 +63,37 @@ fn the_encoding_is_frozen() {
 }
 
 #[test]
+fn the_values_of_postings_are_frozen() {
+    let numbers = Value::Array(vec![Value::Null, Value::Number(2.0), Value::Number(1.0), Value::Number(3.0)]);
+    for (field, value, expected) in [
+        ("TEXT", string("x y y"), &[0x003, 0x103][..]),
+        ("TEXT", string(&"x ".repeat(100)), &[99 << 8 | 22]),
+        ("TEXT INDEXEMPTY", string(""), &[0]),
+        ("TAG", string("AbCd"), &[0b01011]),
+        ("TAG", string(&"X".repeat(63)), &[u64::MAX]),
+        ("TAG", string(&"x".repeat(64)), &[0]),
+        ("TAG SEPARATOR ,", string("a,b"), &[0, 0]),
+        ("TAG", Value::Array(vec![string("a")]), &[0]),
+        ("TAG", Value::Bool(true), &[0]),
+        ("NUMERIC", numbers, &[1, 0, 1]),
+    ] {
+        let row = build(&schema(&format!("ON JSON SCHEMA f {field}")), &[value]).unwrap();
+        assert_eq!(Vec::from_iter(row.postings().map(|posting| posting.value)), expected, "{field}");
+    }
+}
+
+#[test]
 fn a_diff_contains_only_the_changed_postings() {
     let schema = schema("SCHEMA t TEXT");
-    let [old, new] = ["w x y", "y y z w"].map(|text| build(&schema, &[string(text)]).unwrap());
-    let posting = |term, frequency| Posting { list: vec![0, 0, term].into(), order: 0, frequency };
+    let [old, new] =
+        ["w w w w w w x y", "y y z w w w w w w"].map(|text| build(&schema, &[string(text)]).unwrap());
+    let posting = |term, value| Posting { list: vec![0, 0, term].into(), order: 0, value };
     assert_eq!(
         Row::difference(Some(&old), &new).collect::<Vec<_>>(),
         [
-            Change::Remove(posting(b'x', 1)),
-            Change::Update(posting(b'y', 2)),
-            Change::Insert(posting(b'z', 1))
+            Change::Remove(posting(b'x', 0x008)),
+            Change::Update(posting(b'y', 0x108)),
+            Change::Insert(posting(b'z', 0x008))
         ]
     );
 }
@@ -103,12 +124,12 @@ fn only_changed_vectors_are_returned() {
 
 #[test]
 fn long_terms_get_distinct_short_names() {
-    let tags = [253, 254, 255, 5000].map(|length| "x".repeat(length));
+    let tags = [245, 246, 247, 5000].map(|length| "x".repeat(length));
     let row = build(&schema("SCHEMA g TAG"), &[string(&tags.join(","))]).unwrap();
     assert_eq!(row.postings().count(), tags.len());
     for (posting, tag) in row.postings().zip(&tags) {
         assert!(posting.list.len() <= list::NAME_BYTES_MAX);
-        assert_eq!(list::term(&posting.list).is_some(), tag.len() == 253);
+        assert_eq!(list::term(&posting.list).is_some(), tag.len() == 245);
         assert_eq!(row.term(&posting.list), Some(tag.as_bytes()));
     }
 }

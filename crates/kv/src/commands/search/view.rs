@@ -4,7 +4,7 @@
 //! seen may have expired since, [`crate::read()`] repeats a short request in the log. A long one
 //! keeps its reply, which is linearizable because no client can have observed that expiry yet.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use pontoon_search::{
@@ -157,8 +157,12 @@ impl Index for View<'_, '_, '_> {
         self.attempt(|call, index| index.postings(call, list, from, count))
     }
 
-    fn list_names(&mut self, prefix: &[u8], after: Option<&[u8]>, count: usize) -> Result<Vec<Bytes>, Error> {
-        self.attempt(|call, index| index.list_names(call, prefix, after, count))
+    fn postings_at(&mut self, list: &[u8], positions: Range<u64>) -> Result<Vec<ListEntry>, Error> {
+        self.attempt(|call, index| index.postings_at(call, list, positions))
+    }
+
+    fn list_names(&mut self, prefix: &[u8], from: &[u8], count: usize) -> Result<Vec<Bytes>, Error> {
+        self.attempt(|call, index| index.list_names(call, prefix, from, count))
     }
 
     fn id_of(&mut self, key: &[u8]) -> Result<Option<u64>, Error> {

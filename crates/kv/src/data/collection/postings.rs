@@ -1,17 +1,17 @@
 //! Posting lists: the trees of a search index, which map `(order, document id)` to a number.
 //!
 //! Numbers are stored big-endian without leading zeros. In a key, each follows its length, so
-//! keys sort numerically.
+//! keys sort numerically. The dictionary is such a tree too, but has list names as its keys.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
-use pontoon_search::ListEntry;
+use pontoon_search::{ListEntry, list};
 
 use super::{
     Paged, Pages, Records,
     check::{Check, Order},
-    page::{At, EMPTY_LEAF},
+    page::{At, EMPTY_LEAF, KEY_BYTES_MAX},
     paged::Copier,
     tree::Tree,
 };
@@ -20,6 +20,8 @@ use crate::{
     codec::{Decoder, Encoding},
     store::layout::corrupt,
 };
+
+const _: () = assert!(list::NAME_BYTES_MAX <= KEY_BYTES_MAX, "a name must fit into the dictionary");
 
 /// A posting list, as stored in its own record.
 #[derive(Debug)]
@@ -46,10 +48,29 @@ impl PostingList {
         place: (u64, u64),
         value: Option<u64>,
     ) -> Result<bool, Failure> {
-        let (key, mut tree) = (encode_key(place), Tree::open(&self.root, true)?);
+        self.set_key(records, &encode_key(place), value)
+    }
+
+    /// Adds a name to the dictionary, or removes it. Returns whether it existed.
+    pub(crate) fn set_name(
+        &mut self,
+        records: &mut impl Records,
+        name: &[u8],
+        exists: bool,
+    ) -> Result<bool, Failure> {
+        self.set_key(records, name, exists.then_some(0))
+    }
+
+    fn set_key(
+        &mut self,
+        records: &mut impl Records,
+        key: &[u8],
+        value: Option<u64>,
+    ) -> Result<bool, Failure> {
+        let mut tree = Tree::open(&self.root, true)?;
         let existed = match value.map(u64::to_be_bytes) {
-            Some(value) => tree.put(records, &mut self.pages, At::Key(&key), &key, trim(&value))?,
-            None => tree.remove(records, &mut self.pages, At::Key(&key))?.is_some(),
+            Some(value) => tree.put(records, &mut self.pages, At::Key(key), key, trim(&value))?,
+            None => tree.remove(records, &mut self.pages, At::Key(key))?.is_some(),
         };
         self.root = tree.close();
         Ok(existed)
@@ -75,21 +96,56 @@ impl PostingList {
         &self,
         records: &mut impl Records,
         from: (u64, u64),
-        visit: &mut dyn FnMut(ListEntry) -> bool,
+        visit: &mut impl FnMut(ListEntry) -> bool,
     ) -> Result<(), Failure> {
-        let mut lowest = from;
-        Tree::open(&self.root, true)?.visit_short(
-            records,
-            &self.pages,
-            &encode_key(from),
-            &mut |key, value| {
-                // Queries rely on the order to make progress.
-                let entry = decode_entry(key, value).filter(|entry| (entry.order, entry.id) >= lowest);
-                let entry = entry.ok_or_else(|| corrupt("a posting", "it is malformed or out of order"))?;
-                lowest = (entry.order, entry.id + 1);
-                Ok(visit(entry))
-            },
-        )
+        self.visit_at(records, At::Bound { skip: 0, key: &encode_key(from) }, from, visit)
+    }
+
+    /// Returns the postings at these positions, of which there must be at least one.
+    pub(crate) fn slice(
+        &self,
+        records: &mut impl Records,
+        positions: Range<u64>,
+    ) -> Result<Vec<ListEntry>, Failure> {
+        let count = (positions.end - positions.start) as usize;
+        let mut postings = Vec::with_capacity(count);
+        self.visit_at(records, At::Entry(positions.start), (0, 0), &mut |posting| {
+            postings.push(posting);
+            postings.len() < count
+        })?;
+        Ok(postings)
+    }
+
+    fn visit_at(
+        &self,
+        records: &mut impl Records,
+        at: At,
+        mut lowest: (u64, u64),
+        visit: &mut impl FnMut(ListEntry) -> bool,
+    ) -> Result<(), Failure> {
+        Tree::open(&self.root, true)?.visit_short(records, &self.pages, at, &mut |key, value| {
+            // Queries rely on the order to make progress.
+            let entry = decode_entry(key, value).filter(|entry| (entry.order, entry.id) >= lowest);
+            let entry = entry.ok_or_else(|| corrupt("a posting", "it is malformed or out of order"))?;
+            lowest = (entry.order, entry.id + 1);
+            Ok(visit(entry))
+        })
+    }
+
+    /// Visits the dictionary's names from this one on, until `visit` returns false.
+    pub(crate) fn visit_names(
+        &self,
+        records: &mut impl Records,
+        from: &[u8],
+        visit: &mut impl FnMut(&[u8]) -> bool,
+    ) -> Result<(), Failure> {
+        let at = At::Bound { skip: 0, key: from };
+        Tree::open(&self.root, true)?.visit_short(records, &self.pages, at, &mut |name, _| {
+            if name < from {
+                return Err(corrupt("the dictionary", "it is out of order").into());
+            }
+            Ok(visit(name))
+        })
     }
 
     /// Checks the structure of the tree and its pages.
@@ -142,6 +198,7 @@ fn encode_key((order, id): (u64, u64)) -> Vec<u8> {
     key
 }
 
+#[inline]
 fn decode_entry(key: &[u8], value: &[u8]) -> Option<ListEntry> {
     let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
     let (order_len, rest) = key.split_first()?;

@@ -247,17 +247,40 @@ impl Tree {
         Ok(first.unwrap_or(self.len))
     }
 
-    /// Like [`Tree::visit_from`], but lends out keys and values, which must all be short.
-    pub(super) fn visit_short<R: Records>(
+    /// Visits the entries from a place on, and lends out keys and values, which must all be short.
+    pub(super) fn visit_short(
         &self,
-        records: &mut R,
+        records: &mut impl Records,
         pages: &Pages,
-        key: &[u8],
+        at: At,
         visit: &mut impl FnMut(&[u8], &[u8]) -> Result<bool, Failure>,
     ) -> Result<(), Failure> {
         records.spend_on_elements(SEARCH_ELEMENTS)?;
-        let visit: VisitItem<R> = &mut |_, item, _, _| visit(item.key, item.short_value()?);
-        self.walk(records, pages, self.root(), Walk::From(At::Bound { skip: 0, key }), visit).map(drop)
+        self.walk_short(records, pages, self.root(), at, visit).map(drop)
+    }
+
+    /// Like [`Tree::walk`], but inlines `visit` and charges once per page, because searches spend
+    /// most of their time in this loop.
+    fn walk_short(
+        &self,
+        records: &mut impl Records,
+        pages: &Pages,
+        node: Node,
+        at: At,
+        visit: &mut impl FnMut(&[u8], &[u8]) -> Result<bool, Failure>,
+    ) -> Result<bool, Failure> {
+        let page = Bytes::from(self.read(records, pages, node)?);
+        node.check_len(&page)?;
+        let (mut items, mut visited, mut goes_on) = (node.items_from(&page, at)?, 0, true);
+        while goes_on && let Some(item) = items.next() {
+            let (item, position) = item?;
+            visited += 1;
+            goes_on = match node.height {
+                0 => visit(item.key, item.short_value()?)?,
+                _ => self.walk_short(records, pages, node.child(&item, position)?, at, visit)?,
+            };
+        }
+        records.spend_on_elements(visited).map(|()| goes_on)
     }
 
     /// Returns the lengths of the values at these positions, in bytes. Reads no long value.

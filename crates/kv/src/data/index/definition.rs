@@ -74,8 +74,8 @@ impl Definition {
 
 impl Encoding for Definition {
     const NAME: &'static str = "index definition";
-    /// Also identifies the text analysis, which must never change for an existing index.
-    const VERSION: u8 = 1;
+    /// Also identifies the text analysis and the postings, which never change for an index.
+    const VERSION: u8 = 2;
 
     fn write(&self, out: &mut Vec<u8>) {
         self.id.write(out);

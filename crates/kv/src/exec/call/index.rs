@@ -13,10 +13,13 @@ pub(crate) mod summary;
 mod update;
 pub(crate) mod verify;
 
-use std::{ops::RangeInclusive, sync::Arc};
+use std::{
+    ops::{Range, RangeInclusive},
+    sync::Arc,
+};
 
 use bytes::Bytes;
-use pontoon_search::{Error, ListEntry, Row, Statistics};
+use pontoon_search::{Error, ListEntry, Row, Statistics, list};
 
 use super::{
     Call, State,
@@ -26,7 +29,9 @@ use crate::{
     Command, CommandError, Database, Encoding, Failure, StoreError,
     data::{
         collection::PostingList,
-        index::{Definition, IndexId, IndexState, LIST, RowRecord, Status, decode, ids_in, name_key},
+        index::{
+            DICTIONARY, Definition, IndexId, IndexState, LIST, RowRecord, Status, decode, ids_in, name_key,
+        },
         usage::{BYTES_PER_ELEMENT, ELEMENTS_PER_STEP},
     },
     exec::{
@@ -99,21 +104,37 @@ impl StoredIndex {
         Ok(postings)
     }
 
-    /// Returns up to `count` list names that start with `prefix` and sort after `after`.
+    pub(crate) fn postings_at(
+        &self,
+        call: &mut Call,
+        list: &[u8],
+        positions: Range<u64>,
+    ) -> Result<Vec<ListEntry>, Failure> {
+        self.list(call, list)?.slice(call, positions)
+    }
+
+    /// Returns up to `count` list names that start with `prefix`, from the name `from` on.
     pub(crate) fn list_names(
         &self,
         call: &mut Call,
         prefix: &[u8],
-        after: Option<&[u8]>,
+        from: &[u8],
         count: usize,
     ) -> Result<Vec<Bytes>, Failure> {
-        call.spend(if after.is_some() { RESUMED_SCAN_STEPS } else { SCAN_STEPS })?;
-        let first = self.id().key(LIST, prefix);
-        let from = after.map_or_else(|| first.clone(), |name| successor(&self.id().key(LIST, name)));
+        let mut names = Vec::with_capacity(count.min(32));
+        if list::is_word(&self.definition.schema, prefix) {
+            self.list(call, DICTIONARY)?.visit_names(call, from, &mut |name| {
+                let is_wanted = name.starts_with(prefix);
+                names.extend(is_wanted.then(|| Bytes::copy_from_slice(name)));
+                is_wanted && names.len() < count
+            })?;
+            return Ok(names);
+        }
+        call.spend(if from == prefix { SCAN_STEPS } else { RESUMED_SCAN_STEPS })?;
+        let [first, from] = [prefix, from].map(|name| self.id().key(LIST, name));
         let mut end = first.to_vec();
         while end.pop_if(|byte| *byte == u8::MAX).is_some() {}
         *end.last_mut().expect("the kind is less than 255") += 1;
-        let mut names = Vec::new();
         call.reader().scan(&from, &end, &mut |key, _| {
             names.push(Bytes::copy_from_slice(&key[first.len() - prefix.len()..]));
             names.len() < count
@@ -131,7 +152,10 @@ impl StoredIndex {
 
     /// Returns the row of a document that has postings.
     pub(crate) fn row(&self, call: &mut Call, id: u64) -> Result<Row, Failure> {
-        self.row_and_vectors(call, id).map(|(row, _)| row)
+        match self.row_record(call, id)? {
+            RowRecord::Indexed(row, _) => Ok(row),
+            RowRecord::Failed(_) => Err(inconsistent()),
+        }
     }
 
     fn open(call: &mut Call, definition: Arc<Definition>) -> Result<StoredIndex, Failure> {

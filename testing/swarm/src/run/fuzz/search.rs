@@ -173,6 +173,9 @@ fn check_encodings(schema: &Schema, rng: &mut Rng) {
     for _ in 0..16 {
         let mut encoded = row.encoded().to_vec();
         corrupt(&mut encoded, rng);
+        if let Ok(row) = Row::open(encoded.clone().into()) {
+            assert!(row.postings().all(|posting| posting.list.len() <= list::NAME_BYTES_MAX));
+        }
         if let Ok(row) = Row::decode(encoded.into()) {
             check_row(&row);
         }
@@ -183,10 +186,8 @@ fn check_row(row: &Row) {
     assert_eq!(Row::decode(row.encoded().clone()).as_ref(), Ok(row));
     assert_eq!(Row::difference(Some(row), row).next(), None);
     assert_eq!(Row::difference(None, row).count(), row.postings().count());
-    for Posting { list, frequency, .. } in row.postings() {
-        assert!(
-            list.len() <= list::NAME_BYTES_MAX && list::field(&list) < row.field_count() && frequency > 0
-        );
+    for Posting { list, .. } in row.postings() {
+        assert!(list.len() <= list::NAME_BYTES_MAX && list::field(&list) < row.field_count());
         assert!(list::is_ordered(&list) || row.term(&list).is_some());
     }
 }

@@ -3,14 +3,14 @@
 use bytes::Bytes;
 use pontoon_search::{Analyzed, Change, FieldId, Row, list};
 
-use super::{StoredIndex, analysis::Analysis, inconsistent};
+use super::{StoredIndex, analysis::Analysis, inconsistent, search_failure};
 use crate::{
     Call, Encoding, Failure, StoreError,
     data::{
         collection::PostingList,
         index::{
-            ChangeKind, DUE_LIST, DocumentRecord, IndexState, LAST_FAILURE, LIST, LastFailure, REMOVED,
-            RowRecord, STATE, Status,
+            ChangeKind, DICTIONARY, DUE_LIST, DocumentRecord, IndexState, LAST_FAILURE, LIST, LastFailure,
+            REMOVED, RowRecord, STATE, Status,
         },
         record::{Chunked, Head},
     },
@@ -185,17 +185,12 @@ impl StoredIndex {
     ) -> Result<u64, Failure> {
         let postings = new.row.postings().count() as u64;
         call.spend_on_elements(POSTING_ELEMENTS * postings)?;
-        if old.is_none() {
-            self.edit(call, list::ALL, (0, id), Edit::Insert(1))?;
+        let length = new.row.length();
+        if old.as_ref().map(Row::length) != Some(length) {
+            let edit = if old.is_some() { Edit::Update } else { Edit::Insert };
+            self.edit(call, list::ALL, (0, id), edit(length.into()))?;
         }
-        for change in Row::difference(old.as_ref(), &new.row) {
-            let (edit, posting) = match change {
-                Change::Insert(posting) => (Edit::Insert(posting.frequency.into()), posting),
-                Change::Update(posting) => (Edit::Update(posting.frequency.into()), posting),
-                Change::Remove(posting) => (Edit::Remove, posting),
-            };
-            self.edit(call, &posting.list, (posting.order, id), edit)?;
-        }
+        self.change_postings(call, id, Row::difference(old.as_ref(), &new.row))?;
         for (field, bytes) in &new.vectors {
             if let Some(position) = vectors.iter().position(|(other, _)| other == field) {
                 self.remove_vector(call, id, vectors.remove(position))?;
@@ -261,11 +256,10 @@ impl StoredIndex {
     pub(super) fn purge(&mut self, call: &mut Call, id: u64, purged: u64) -> Result<(), Failure> {
         let (row, vectors) = self.row_and_vectors(call, id)?;
         let mut postings = row.postings().skip(purged as usize);
-        for posting in postings.by_ref().take(PURGED_AT_ONCE) {
-            self.edit(call, &posting.list, (posting.order, id), Edit::Remove)?;
-        }
+        self.change_postings(call, id, postings.by_ref().take(PURGED_AT_ONCE).map(Change::Remove))?;
         if postings.next().is_some() {
-            return self.edit(call, DUE_LIST, (REMOVED, id), Edit::Update(purged + PURGED_AT_ONCE as u64));
+            self.edit(call, DUE_LIST, (REMOVED, id), Edit::Update(purged + PURGED_AT_ONCE as u64))?;
+            return Ok(());
         }
         for vector in vectors {
             self.remove_vector(call, id, vector)?;
@@ -277,9 +271,12 @@ impl StoredIndex {
         Ok(())
     }
 
-    pub(super) fn row_and_vectors(&self, call: &mut Call, id: u64) -> Result<(Row, Vectors), Failure> {
+    /// Reads a row and validates all of it, so that corruption can't spread to the postings.
+    fn row_and_vectors(&self, call: &mut Call, id: u64) -> Result<(Row, Vectors), Failure> {
         match self.row_record(call, id)? {
-            RowRecord::Indexed(row, vectors) => Ok((row, vectors)),
+            RowRecord::Indexed(row, vectors) => {
+                Ok((Row::decode(row.encoded().clone()).map_err(search_failure)?, vectors))
+            }
             RowRecord::Failed(_) => Err(inconsistent()),
         }
     }
@@ -291,11 +288,43 @@ impl StoredIndex {
         (field, vector): (FieldId, Chunked),
     ) -> Result<(), Failure> {
         call.log().discard_chunks(&vector);
-        self.edit(call, &list::vectors(field), (0, id), Edit::Remove)
+        self.edit(call, &list::vectors(field), (0, id), Edit::Remove).map(drop)
     }
 
-    /// Changes the posting at `(order, id)` in a list. An empty list has no record.
-    fn edit(&self, call: &mut Call, name: &[u8], place: (u64, u64), edit: Edit) -> Result<(), Failure> {
+    /// Changes the postings of a document, and the dictionary if words appear or disappear.
+    fn change_postings<'r>(
+        &self,
+        call: &mut Call,
+        id: u64,
+        changes: impl Iterator<Item = Change<'r>>,
+    ) -> Result<(), Failure> {
+        let mut words = Vec::new();
+        for change in changes {
+            let (edit, posting) = match change {
+                Change::Insert(posting) => (Edit::Insert(posting.value), posting),
+                Change::Update(posting) => (Edit::Update(posting.value), posting),
+                Change::Remove(posting) => (Edit::Remove, posting),
+            };
+            if self.edit(call, &posting.list, (posting.order, id), edit)?
+                && list::is_word(&self.definition.schema, &posting.list)
+            {
+                words.push((posting.list, matches!(edit, Edit::Insert(_))));
+            }
+        }
+        if words.is_empty() {
+            return Ok(());
+        }
+        let mut dictionary = self.list(call, DICTIONARY)?;
+        let mut is_consistent = true;
+        for (name, is_new) in words {
+            is_consistent &= dictionary.set_name(call, &name, is_new)? != is_new;
+        }
+        save_list(call, self.id().key(LIST, DICTIONARY), &mut dictionary)?;
+        if is_consistent { Ok(()) } else { Err(inconsistent()) }
+    }
+
+    /// Changes the posting at `(order, id)`, and returns whether that created or emptied the list.
+    fn edit(&self, call: &mut Call, name: &[u8], place: (u64, u64), edit: Edit) -> Result<bool, Failure> {
         let key = self.id().key(LIST, name);
         let mut list: PostingList = call.index_record(&key)?.unwrap_or_default();
         let (should_exist, value) = match edit {
@@ -303,9 +332,16 @@ impl StoredIndex {
             Edit::Update(value) => (true, Some(value)),
             Edit::Remove => (true, None),
         };
+        let was_empty = list.is_empty();
         let existed = list.set(call, place, value)?;
-        call.prepare_save(&mut list)?;
-        call.log().put(key, (!list.is_empty()).then(|| list.encode()));
-        if existed == should_exist { Ok(()) } else { Err(inconsistent()) }
+        save_list(call, key, &mut list)?;
+        if existed == should_exist { Ok(was_empty != list.is_empty()) } else { Err(inconsistent()) }
     }
+}
+
+/// Writes the record of a list. An empty list has none.
+fn save_list(call: &mut Call, key: Bytes, list: &mut PostingList) -> Result<(), Failure> {
+    call.prepare_save(list)?;
+    call.log().put(key, (!list.is_empty()).then(|| list.encode()));
+    Ok(())
 }

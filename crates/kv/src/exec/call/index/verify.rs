@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use pontoon_search::{Analyzed, FieldId, ListEntry, list, printable};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{StoredIndex, inconsistent, maintenance_command, store_error};
 use crate::{
@@ -16,8 +16,8 @@ use crate::{
     data::{
         collection::PostingList,
         index::{
-            Catalog, DOCUMENT, DUE_LIST, DocumentRecord, IndexId, LIST, REMOVED, ROW, RowRecord, Status,
-            Totals, decode, name_key,
+            Catalog, DICTIONARY, DOCUMENT, DUE_LIST, DocumentRecord, IndexId, LIST, REMOVED, ROW, RowRecord,
+            Status, Totals, decode, name_key,
         },
         record::Head,
     },
@@ -34,6 +34,7 @@ struct Check {
     document_records: u64,
     row_checksum: u64,
     posting_checksum: u64,
+    word_checksum: u64,
 }
 
 /// Compares all indexes with their documents. The store keys of all head records must be valid.
@@ -54,6 +55,7 @@ pub(crate) fn verify(
             document_records: 0,
             row_checksum: 0,
             posting_checksum: 0,
+            word_checksum: 0,
         };
         check.run(|check| check.index.check_intact())?;
         checks.insert(definition.id, check);
@@ -113,6 +115,14 @@ impl Check {
             LIST => {
                 let list: PostingList = decode(record)?;
                 list.verify(call.reader())?;
+                if name == DICTIONARY {
+                    return list.visit_names(call, b"", &mut |word| {
+                        self.word_checksum ^= xxh3_64(word);
+                        true
+                    });
+                } else if list::is_word(&self.index.definition.schema, name) {
+                    self.word_checksum ^= xxh3_64(name);
+                }
                 list.visit(call, (0, 0), &mut |posting| {
                     self.toggle(name, posting);
                     true
@@ -134,12 +144,9 @@ impl Check {
             self.row_checksum ^= stored_hash(call, id, &record)?;
         }
         let RowRecord::Indexed(row, vectors) = record else { return Ok(()) };
-        self.toggle(list::ALL, ListEntry { order: 0, id, value: 1 });
+        self.toggle(list::ALL, ListEntry { order: 0, id, value: row.length().into() });
         for posting in row.postings().skip(removal.map_or(0, |removal| removal.value as usize)) {
-            self.toggle(
-                &posting.list,
-                ListEntry { order: posting.order, id, value: posting.frequency.into() },
-            );
+            self.toggle(&posting.list, ListEntry { order: posting.order, id, value: posting.value });
         }
         for (field, vector) in vectors {
             self.toggle(&list::vectors(field), ListEntry { order: 0, id, value: vector.id.0 });
@@ -208,6 +215,7 @@ impl Check {
         ensure(self.document_records == keys, "a document has no key")?;
         ensure(self.row_checksum == 0, "its rows don't match its documents")?;
         ensure(self.posting_checksum == 0, "its posting lists don't match its rows")?;
+        ensure(self.word_checksum == 0, "its dictionary doesn't match its posting lists")?;
         ensure(self.totals == state.totals, "its totals are wrong")
     }
 }
