@@ -126,5 +126,5 @@ pub use store::{
     quota::{DiskSpace, EvictionPolicy, Quota, Quotas},
     snapshot::{self, SnapshotError, SnapshotReader, SnapshotWriter},
     state_hash::state_hash,
-    vector::{VisitVector, read_vector},
+    vector::{Sketch, VectorFormat, VisitSketch, read_vector},
 };

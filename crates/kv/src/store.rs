@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 use self::{
     layout::ValueId,
-    vector::{VisitVector, read_vector},
+    vector::{Sketch, VectorFormat, VisitSketch, read_vector},
 };
 use crate::{
     ClusterTime, Corruption, Database, FeatureLevel, Index, Levels, Limit, LongString, Lookups, NodeId, Term,
@@ -174,7 +174,7 @@ pub trait Reader {
         Ok(None)
     }
 
-    /// Visits the vectors with these ids, in order. Each is `bytes` long. Pass at most a few
+    /// Visits the 8-bit sketches of the vectors that have these ids, in order. Pass at most a few
     /// hundred ids, which must come from this reader. `visit` must not use the reader, because it
     /// may run under the lock of a cache.
     ///
@@ -184,9 +184,14 @@ pub trait Reader {
     /// # Errors
     ///
     /// Like [`read_vector`]. Some vectors may have been visited.
-    fn vectors(&self, ids: &[ValueId], bytes: usize, visit: VisitVector<'_>) -> Result<(), StoreError> {
+    fn sketches(
+        &self,
+        ids: &[ValueId],
+        format: VectorFormat,
+        visit: VisitSketch<'_>,
+    ) -> Result<(), StoreError> {
         for id in ids {
-            visit(&read_vector(*id, bytes, |key| self.get(key))?);
+            visit(&Sketch::new(format, &read_vector(*id, format.bytes(), |key| self.get(key))?));
         }
         Ok(())
     }

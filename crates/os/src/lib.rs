@@ -36,12 +36,12 @@ pub fn host_name() -> Option<String> {
     (code == 0).then(|| name.to_string_lossy().into_owned())
 }
 
-/// Asks the CPU to load these bytes into its cache, without waiting for them. Does nothing except
+/// Asks the CPU to load these items into its cache, without waiting for them. Does nothing except
 /// on x86-64.
 #[inline]
-pub fn prefetch(bytes: &[u8]) {
+pub fn prefetch<T>(items: &[T]) {
     #[cfg(target_arch = "x86_64")]
-    for cache_line in bytes.chunks(64) {
+    for cache_line in items.chunks(64 / size_of::<T>().clamp(1, 64)) {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         #[expect(unsafe_code, reason = "every x86-64 CPU has this instruction, and it never faults")]
         unsafe {
@@ -49,5 +49,5 @@ pub fn prefetch(bytes: &[u8]) {
         }
     }
     #[cfg(not(target_arch = "x86_64"))]
-    let _ = bytes;
+    let _ = items;
 }

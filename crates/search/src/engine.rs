@@ -22,6 +22,7 @@ mod fixed;
 mod functions;
 mod group;
 mod members;
+mod nearest;
 mod order;
 mod pipeline;
 mod plan;

@@ -4,7 +4,7 @@ use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 
-use crate::{FieldId, Meter, Result, Row};
+use crate::{FieldId, Meter, Result, Row, Sketch, VectorFormat};
 
 /// A consistent view of one index and its documents.
 ///
@@ -48,13 +48,15 @@ pub trait Index: Meter {
     /// Returns the row of a document that has a posting and isn't hidden.
     fn row(&mut self, id: u64) -> Result<Row>;
 
-    /// Calls `visit` with the vector of each posting, in order. The postings come from the list of
-    /// a vector field, each of whose vectors is `vector_bytes` long.
-    fn vectors(
+    /// Returns the vector of a posting from the list of a vector field.
+    fn vector(&mut self, posting: ListEntry, format: VectorFormat) -> Result<Box<[u8]>>;
+
+    /// Calls `visit` with the sketch of each posting's [vector](Index::vector), in order.
+    fn sketches(
         &mut self,
         postings: &[ListEntry],
-        vector_bytes: usize,
-        visit: &mut dyn FnMut(&[u8]),
+        format: VectorFormat,
+        visit: &mut dyn FnMut(&Sketch),
     ) -> Result<()>;
 
     /// Reads hash fields or JSON paths of a matching document, and returns one result for each. A
@@ -95,7 +97,7 @@ pub struct ListEntry {
     /// The document's id, which is less than `u64::MAX`.
     pub id: u64,
     /// The [value](crate::Posting::value). In the list of all documents, the row's length.
-    /// In the list of a vector field, whatever [`Index::vectors`] needs to find the vector.
+    /// In the list of a vector field, whatever [`Index::vector`] needs to find the vector.
     pub value: u64,
 }
 

@@ -26,6 +26,7 @@ mod posting;
 mod query;
 mod row;
 mod schema;
+mod sketch;
 mod vector;
 
 pub use analysis::{Language, lowercase};
@@ -38,3 +39,5 @@ pub use posting::Posting;
 pub use query::{Knn, Matcher, Node, Pattern, Query, QueryOptions, Term, VectorRange};
 pub use row::{Analyzed, Change, ROW_BYTES_MAX, Row, SortValue, TERMS_MAX, Value};
 pub use schema::{FIELDS_MAX, Field, FieldId, FieldKind, KeyType, SCHEMA_BYTES_MAX, Schema, VectorField};
+pub use sketch::Sketch;
+pub use vector::VectorFormat;

@@ -10,6 +10,26 @@ use half::{bf16, f16};
 
 const LANES: usize = 16;
 
+/// The type and the number of a vector's components.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct VectorFormat {
+    pub(crate) component: Component,
+    /// Number of components.
+    pub dimensions: usize,
+}
+
+impl VectorFormat {
+    /// Returns the format of `TYPE UINT8`.
+    pub fn of_bytes(dimensions: usize) -> VectorFormat {
+        VectorFormat { component: Component::Uint8, dimensions }
+    }
+
+    /// Returns the size of a stored vector.
+    pub fn bytes(self) -> usize {
+        self.component.bytes() * self.dimensions
+    }
+}
+
 /// The type of a vector's components, which are stored in little-endian order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Component {
@@ -37,6 +57,20 @@ impl Component {
             Component::Float32 => 4,
             Component::Float16 | Component::BFloat16 => 2,
             Component::Int8 | Component::Uint8 => 1,
+        }
+    }
+
+    pub(crate) fn decode(self, vector: &[u8]) -> Vec<f64> {
+        fn each<T: Into<f64>, const N: usize>(vector: &[u8], decode: impl Fn([u8; N]) -> T) -> Vec<f64> {
+            vector.as_chunks().0.iter().map(|bytes| decode(*bytes).into()).collect()
+        }
+        match self {
+            Component::Float32 => each(vector, f32::from_le_bytes),
+            Component::Float64 => each(vector, f64::from_le_bytes),
+            Component::Float16 => each(vector, f16::from_le_bytes),
+            Component::BFloat16 => each(vector, bf16::from_le_bytes),
+            Component::Int8 => each(vector, i8::from_le_bytes),
+            Component::Uint8 => each(vector, u8::from_le_bytes),
         }
     }
 

@@ -5,3 +5,4 @@ mod language;
 mod memory;
 mod planner;
 mod results;
+mod vectors;

@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use pontoon_resp::{Protocol, Reply};
 use pontoon_search::{
-    Analyzed, Content, Corrections, Error, Index, ListEntry, Matches, Meter, Result, Row, Schema, Statistics,
-    Strategy, Unindexed, Unmetered, Value, aggregate, list, search,
+    Analyzed, Content, Corrections, Error, Index, ListEntry, Matches, Meter, Result, Row, Schema, Sketch,
+    Statistics, Strategy, Unindexed, Unmetered, Value, VectorFormat, aggregate, list, search,
 };
 
 pub(crate) struct MemoryIndex {
@@ -31,6 +31,7 @@ pub(crate) struct MemoryIndex {
 pub(crate) struct Usage {
     pub(crate) rows: usize,
     pub(crate) postings: usize,
+    pub(crate) vectors: usize,
     pub(crate) names: usize,
     pub(crate) elements: u64,
     pub(crate) peak_bytes: usize,
@@ -214,9 +215,20 @@ impl Index for MemoryIndex {
         Ok(self.rows[&id].clone())
     }
 
-    fn vectors(&mut self, postings: &[ListEntry], _: usize, visit: &mut dyn FnMut(&[u8])) -> Result<()> {
+    fn vector(&mut self, posting: ListEntry, _: VectorFormat) -> Result<Box<[u8]>> {
+        self.usage.vectors += 1;
+        Ok(self.vectors[posting.value as usize][..].into())
+    }
+
+    fn sketches(
+        &mut self,
+        postings: &[ListEntry],
+        format: VectorFormat,
+        visit: &mut dyn FnMut(&Sketch),
+    ) -> Result<()> {
+        assert_ne!(self.strategy, Strategy::Fixed);
         for posting in postings {
-            visit(&self.vectors[posting.value as usize]);
+            visit(&Sketch::new(format, &self.vectors[posting.value as usize]));
         }
         Ok(())
     }
@@ -237,7 +249,7 @@ fn id_of(key: &[u8]) -> u64 {
     str::from_utf8(key).unwrap().parse().unwrap()
 }
 
-/// Splits a line at spaces, except between backticks. Each character stands for one byte.
+/// Splits a line at spaces, except between backticks. Each character stands for its lowest byte.
 pub(crate) fn words(line: &str) -> Vec<Bytes> {
     let parts = line.split('`').enumerate();
     let words =

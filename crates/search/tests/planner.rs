@@ -166,7 +166,10 @@ fn plans_return_the_same_rows_as_a_full_scan() {
 fn queries_read_and_hold_only_what_they_need() {
     let mut index = MemoryIndex::new(FIELDS);
     for id in 0..3000 {
-        index.insert(id, &format!("g all,id{id},of{} n {id} v {}", id % 1000, id % 10));
+        index.insert(
+            id,
+            &format!("g all,id{id},of{} n {id} v {}", id % 1000, if id < 500 { id % 10 } else { 0 }),
+        );
     }
     for (request, reply, postings_max, rows_max) in [
         ("*", "3000: 0 1", 32, 2),
@@ -177,7 +180,7 @@ fn queries_read_and_hold_only_what_they_need() {
         ("`@g:{all} @n:[2000 2002]`", "3: 2000 2001", 80, 2),
         ("* INKEYS 3 7 2999 3000", "2: 7 2999", 0, 2),
         ("@g:{id*}", "3000: 0 1", 3000, 2),
-        ("`*=>[KNN 2 @v $v]`", "2: 3 13", 3000, 2),
+        ("`*=>[KNN 2 @v $v]`", "2: 3 13", 3032, 2),
         ("@g:{all} SORTBY n DESC", "3000: 2999 2998", 3002, 2),
         ("* SORTBY n DESC", "3000: 2999 2998", 34, 2),
         ("@g:{of500} SORTBY n DESC", "3: 2500 1500", 3, 5),

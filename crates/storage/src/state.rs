@@ -45,7 +45,8 @@ use bytes::Bytes;
 use lsm_tree::Cache;
 use parking_lot::RwLock;
 use pontoon_kv::{
-    GroupId, Index, LongString, Reader, Store, StoreError, VisitVector, WriteBatch, layout::ValueId,
+    GroupId, Index, LongString, Reader, Store, StoreError, VectorFormat, VisitSketch, WriteBatch,
+    layout::ValueId,
 };
 
 pub(crate) use self::stopped::view_stopped;
@@ -388,8 +389,13 @@ impl Reader for View {
         self.generation.long_string(string, Some(&self.read_point))
     }
 
-    fn vectors(&self, ids: &[ValueId], bytes: usize, visit: VisitVector<'_>) -> Result<(), StoreError> {
-        self.generation.vectors(ids, bytes, &self.read_point, visit)
+    fn sketches(
+        &self,
+        ids: &[ValueId],
+        format: VectorFormat,
+        visit: VisitSketch<'_>,
+    ) -> Result<(), StoreError> {
+        self.generation.sketches(ids, format, &self.read_point, visit)
     }
 
     fn on_progress(&self) -> Result<(), StoreError> {

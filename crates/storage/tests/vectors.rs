@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Index, Reader, Store, StoreError, WriteBatch,
+    Index, Reader, Sketch, Store, StoreError, VectorFormat, WriteBatch,
     layout::{CHUNK_BYTES, ValueId},
 };
 use pontoon_storage::{StateOptions, StateStore};
@@ -22,9 +22,13 @@ fn chunks(id: u64, vector: &[u8]) -> WriteBatch {
     numbered.map(|(number, chunk)| (key(number), Some(Bytes::copy_from_slice(chunk)))).collect()
 }
 
-fn read(reader: &impl Reader, ids: &[u64], bytes: usize) -> Result<Vec<Vec<u8>>, StoreError> {
+fn sketch(vector: &[u8]) -> Sketch {
+    Sketch::new(VectorFormat::of_bytes(vector.len()), vector)
+}
+
+fn read(reader: &impl Reader, ids: &[u64], bytes: usize) -> Result<Vec<Sketch>, StoreError> {
     let (ids, mut vectors): (Vec<_>, _) = (ids.iter().copied().map(ValueId).collect(), Vec::new());
-    reader.vectors(&ids, bytes, &mut |vector| vectors.push(vector.to_vec()))?;
+    reader.sketches(&ids, VectorFormat::of_bytes(bytes), &mut |sketch| vectors.push(sketch.clone()))?;
     Ok(vectors)
 }
 
@@ -39,7 +43,7 @@ fn a_view_gets_its_vectors_from_memory_and_disk_in_order() {
         let view = store.view();
         for round in 0..4 {
             let ids: Vec<u64> = (0..60).map(|_| rng.below(40)).collect();
-            let expected = Ok(ids.iter().copied().map(vector).collect());
+            let expected = Ok(ids.iter().map(|id| sketch(&vector(*id))).collect());
             assert!(read(&view, &ids, bytes) == expected, "{bytes} bytes, round {round}");
             if round == 1 {
                 assert!(read(&store, &ids, bytes) == expected);
@@ -58,10 +62,10 @@ fn cached_vectors_do_not_outlive_their_state() {
     let mut old = open(&directory);
     write(&mut old, &mut Model::new(), chunks(1, b"old"));
     let view = old.view();
-    assert_eq!(read(&view, &[1], 3).unwrap(), [b"old"]);
+    assert_eq!(read(&view, &[1], 3).unwrap(), [sketch(b"old")]);
     let mut stage = old.handle().stage(Index(2)).unwrap();
     stage.push(chunks(1, b"new").into_iter().map(|(key, chunk)| (key, chunk.unwrap())).collect()).unwrap();
     let new = old.install(stage.finish().unwrap()).unwrap();
-    assert_eq!(read(&view, &[1], 3).unwrap(), [b"old"]);
-    assert_eq!(read(&new.view(), &[1], 3).unwrap(), [b"new"]);
+    assert_eq!(read(&view, &[1], 3).unwrap(), [sketch(b"old")]);
+    assert_eq!(read(&new.view(), &[1], 3).unwrap(), [sketch(b"new")]);
 }

@@ -1,10 +1,12 @@
 //! Reads the vectors of search indexes, which are stored in chunks under their own value ids.
 
+pub use pontoon_search::{Sketch, VectorFormat};
+
 use super::layout::{CHUNK_BYTES, ValueId, chunk_key, corrupt};
 use crate::StoreError;
 
-/// Receives the bytes of a vector.
-pub type VisitVector<'a> = &'a mut dyn FnMut(&[u8]);
+/// Receives the sketch of a vector.
+pub type VisitSketch<'a> = &'a mut dyn FnMut(&Sketch);
 
 /// Joins the chunks of a vector that is `bytes` long. `get` looks up a record by its store key.
 ///

@@ -108,11 +108,6 @@ impl ListCursor {
         Ok(self.current().map_or(END, |posting| posting.id))
     }
 
-    /// Returns the postings that are already in memory, starting with the current one.
-    pub(super) fn buffered(&self) -> &[ListEntry] {
-        &self.batch[self.position..]
-    }
-
     pub(super) fn current(&self) -> Option<ListEntry> {
         self.batch.get(self.position).copied()
     }

@@ -2,8 +2,9 @@
 
 use super::context::Context;
 use crate::{
-    Error, FieldId, ListEntry, Matcher, Meter, Node, Result, VectorRange, list,
-    vector::{Measure, measure},
+    Error, FieldId, ListEntry, Matcher, Meter, Node, Result, VectorField, VectorRange, list,
+    sketch::Probe,
+    vector::{Measure, Metric, VectorFormat, measure},
 };
 
 /// Number of components that can be compared for the price of an element.
@@ -13,27 +14,26 @@ const COMPONENTS_PER_ELEMENT: usize = 16;
 pub(super) struct Target {
     field: FieldId,
     measure: Measure,
-    vector_bytes: usize,
+    format: VectorFormat,
+    metric: Metric,
     /// Price of one distance, in elements.
     price: u64,
 }
 
 impl Target {
     pub(super) fn new(context: &mut Context, field: FieldId, vector: &[u8]) -> Result<Target> {
-        let format = context.schema.fields[field].vector().ok_or(Error::Corrupt)?;
-        let price = 1 + (format.dimensions / COMPONENTS_PER_ELEMENT) as u64;
+        let &VectorField { component, dimensions, metric, .. } =
+            context.schema.fields[field].vector().ok_or(Error::Corrupt)?;
+        let price = 1 + (dimensions / COMPONENTS_PER_ELEMENT) as u64;
         context.spend(4 + price)?;
-        let measure = measure(format.component, format.metric, vector);
-        Ok(Target { field, measure, vector_bytes: vector.len(), price })
+        let measure = measure(component, metric, vector);
+        Ok(Target { field, measure, format: VectorFormat { component, dimensions }, metric, price })
     }
 
-    /// Returns the distance for each posting from the field's list.
-    pub(super) fn distances(&self, context: &mut Context, postings: &[ListEntry]) -> Result<Vec<f64>> {
-        context.spend(self.price * postings.len() as u64)?;
-        let mut distances = Vec::with_capacity(postings.len());
-        let mut visit = |vector: &[u8]| distances.push((self.measure)(vector));
-        context.index.vectors(postings, self.vector_bytes, &mut visit)?;
-        Ok(distances)
+    /// Returns the distance for a posting from the field's list.
+    pub(super) fn stored_distance(&self, context: &mut Context, posting: ListEntry) -> Result<f64> {
+        context.spend(self.price)?;
+        Ok((self.measure)(&context.index.vector(posting, self.format)?))
     }
 
     /// Returns the distance of one document, or `None` if it has no vector.
@@ -45,7 +45,30 @@ impl Target {
         }
         let mut postings = context.index.postings(&list::vectors(self.field), (0, id), 1)?;
         postings.retain(|posting| posting.id == id);
-        Ok(self.distances(context, &postings)?.pop())
+        postings.pop().map(|posting| self.stored_distance(context, posting)).transpose()
+    }
+}
+
+/// A [`Target`] that can also bound distances without reading the vectors.
+pub(super) struct Estimator {
+    pub(super) target: Target,
+    probe: Probe,
+}
+
+impl Estimator {
+    pub(super) fn new(context: &mut Context, field: FieldId, vector: &[u8]) -> Result<Estimator> {
+        let target = Target::new(context, field, vector)?;
+        Ok(Estimator { probe: Probe::new(target.format, target.metric, vector), target })
+    }
+
+    /// Returns the [bounds](Probe::bounds) for each posting from the field's list.
+    pub(super) fn bounds(&self, context: &mut Context, postings: &[ListEntry]) -> Result<Vec<(f64, f64)>> {
+        context.spend(self.target.price.div_ceil(4) * postings.len() as u64)?;
+        let mut bounds = Vec::with_capacity(postings.len());
+        context
+            .index
+            .sketches(postings, self.target.format, &mut |sketch| bounds.push(self.probe.bounds(sketch)))?;
+        Ok(bounds)
     }
 }
 

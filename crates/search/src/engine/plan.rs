@@ -7,7 +7,7 @@
 use super::{
     context::Context,
     cursor::{Cursor, IdSet, ListCursor, scan},
-    distance::Target,
+    distance::Estimator,
     ranking::LISTS_MAX,
     selection::Keys,
 };
@@ -143,11 +143,17 @@ impl Plan {
                 })?
             }
             Node::VectorRange(range) => {
-                let target = Target::new(context, range.field, &range.vector)?;
+                let estimator = Estimator::new(context, range.field, &range.vector)?;
                 scan(context, &list::vectors(range.field), 0..=0, |context, batch| {
-                    let distances = batch.iter().zip(target.distances(context, batch)?);
-                    let mut inside = distances.filter(|(_, distance)| *distance <= range.radius);
-                    inside.try_for_each(|(posting, _)| ids.insert(context, posting.id))
+                    for (posting, (least, most)) in batch.iter().zip(estimator.bounds(context, batch)?) {
+                        if most <= range.radius
+                            || (least <= range.radius
+                                && estimator.target.stored_distance(context, *posting)? <= range.radius)
+                        {
+                            ids.insert(context, posting.id)?;
+                        }
+                    }
+                    Ok(())
                 })?;
             }
             Node::Pattern(pattern) => {

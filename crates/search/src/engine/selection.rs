@@ -5,12 +5,11 @@ use std::{collections::BTreeSet, vec};
 use super::{
     context::Context,
     cursor::{BATCH_MAX, Cursor, END, ListCursor, scan},
-    distance::{Target, document_matches},
+    distance::document_matches,
     fixed,
     members::Members,
+    nearest::Nearest,
     plan::{Plan, UNBOUNDED},
-    top::Top,
-    value::Ordered,
 };
 use crate::{Knn, Node, Query, Result, Strategy, list};
 
@@ -42,6 +41,7 @@ impl<'q> Selection<'q> {
         };
         let filter = Filter { node: &query.filter, keys, plan, universe, next_id: 0 };
         Ok(match &query.knn {
+            Some(Knn { count: 0, .. }) => Selection::Listed(vec::IntoIter::default()),
             Some(knn) => Selection::Listed(filter.nearest(context, knn)?.into_iter()),
             None => Selection::Filtered(Box::new(filter)),
         })
@@ -136,31 +136,27 @@ impl Filter<'_> {
     /// Finds the nearest matches. The universe is the field's list, whose postings lead straight to
     /// the vectors.
     fn nearest(mut self, context: &mut Context, knn: &Knn) -> Result<Vec<u64>> {
-        let target = Target::new(context, knn.field, &knn.vector)?;
-        let mut nearest = Top::new(knn.count);
+        let mut nearest = Nearest::new(context, knn)?;
+        if self.is_everything() && context.unindexed.is_empty() {
+            scan(context, &list::vectors(knn.field), 0..=0, |context, batch| {
+                nearest.add_stored(context, batch)
+            })?;
+            return nearest.finish(context);
+        }
         let mut batch = Vec::with_capacity(BATCH_MAX);
-        let selects_all = self.is_everything() && !context.has_corrections();
-        while self.next_id != END {
-            if selects_all && let Some(all) = &mut self.universe {
-                all.seek(context, self.next_id)?;
-                batch.extend_from_slice(all.buffered());
-                self.next_id = batch.last().map_or(END, |last| last.id + 1);
+        while let Some(id) = self.next(context)? {
+            if context.unindexed.contains_key(&id) {
+                nearest.add_unindexed(context, id)?;
+            } else {
+                batch.extend(self.universe.as_ref().and_then(ListCursor::current));
             }
-            while !selects_all
-                && batch.len() < BATCH_MAX
-                && let Some(id) = self.next(context)?
-            {
-                if !context.unindexed.contains_key(&id) {
-                    batch.extend(self.universe.as_ref().and_then(ListCursor::current));
-                } else if let Some(distance) = target.distance(context, id)? {
-                    nearest.offer(context, (Ordered(distance), id), id, 0)?;
-                }
-            }
-            for (distance, posting) in target.distances(context, &batch)?.into_iter().zip(batch.drain(..)) {
-                nearest.offer(context, (Ordered(distance), posting.id), posting.id, 0)?;
+            if batch.len() == BATCH_MAX {
+                nearest.add_stored(context, &batch)?;
+                batch.clear();
             }
         }
-        Ok(nearest.into_values().collect())
+        nearest.add_stored(context, &batch)?;
+        nearest.finish(context)
     }
 }
 

@@ -1,4 +1,4 @@
-//! The vector cache, which borrows its memory from the record cache.
+//! The vector cache, which holds 8-bit sketches and borrows its memory from the record cache.
 //!
 //! The record cache doesn't suit vectors. A repeated scan that doesn't fit would never hit under
 //! CLOCK, and would evict every other record. A record's reference count would also push the usual
@@ -11,12 +11,13 @@ use std::{
 };
 
 use parking_lot::RwLock;
-use pontoon_kv::layout::ValueId;
+use pontoon_kv::{Sketch, layout::ValueId};
 
 use super::records::Records;
 
-/// Approximate memory of an entry without its vector: a slot in a half-full tree node.
-const ENTRY_BYTES: usize = 72;
+const _: () =
+    assert!(2 * size_of::<(ValueId, Entry)>() <= Sketch::OVERHEAD_BYTES, "tree nodes are half full");
+
 /// A vector isn't displaced by others for this long after a use. This exceeds the duration of a
 /// query, so a scan that doesn't fit keeps hitting the part that does.
 const PROTECTED_SECONDS: u64 = 30;
@@ -28,7 +29,7 @@ const EVICTION_SCAN_MAX: usize = 16;
 /// Memory is borrowed in this many increments, because each one locks all of the record cache.
 const LOAN_STEPS: usize = 256;
 /// How many vectors ahead a search prefetches.
-const PREFETCH_DISTANCE: usize = 2;
+const PREFETCH_DISTANCE: usize = 4;
 
 /// A generation's recently searched vectors, by their immutable ids. Times are from [`Self::now`].
 ///
@@ -51,7 +52,7 @@ struct Table {
 }
 
 struct Entry {
-    vector: Box<[u8]>,
+    sketch: Sketch,
     used_at: AtomicU64,
 }
 
@@ -67,33 +68,35 @@ impl Vectors {
         self.created.elapsed().as_secs()
     }
 
-    /// Visits vectors of this length up to the first one that isn't cached.
-    pub(super) fn visit(&self, ids: &[ValueId], bytes: usize, now: u64, mut visit: impl FnMut(&[u8])) {
+    /// Visits sketches of this length up to the first one that isn't cached.
+    pub(super) fn visit(&self, ids: &[ValueId], bytes: usize, now: u64, mut visit: impl FnMut(&Sketch)) {
         let table = self.table.read();
         let mut cursor = table.entries.range(..);
         let find = |id: &ValueId| {
-            let is_wanted = |(other, entry): &(&ValueId, &Entry)| *other == id && entry.vector.len() == bytes;
+            let is_wanted = |(other, entry): &(&ValueId, &Entry)| {
+                *other == id && entry.sketch.components().len() == bytes
+            };
             // In a full scan, the next entry is usually the right one.
             let (_, entry) = cursor.next().filter(is_wanted).or_else(|| {
                 cursor = table.entries.range(*id..);
                 cursor.next().filter(is_wanted)
             })?;
             entry.used_at.store(now, Ordering::Relaxed);
-            Some(&*entry.vector)
+            Some(&entry.sketch)
         };
         let mut found = Vec::with_capacity(ids.len());
         found.extend(ids.iter().map_while(find));
-        for (at, vector) in found.iter().enumerate() {
+        for (at, sketch) in found.iter().enumerate() {
             if let Some(later) = found.get(at + PREFETCH_DISTANCE) {
-                pontoon_os::prefetch(later);
+                pontoon_os::prefetch(later.components());
             }
-            visit(vector);
+            visit(sketch);
         }
     }
 
     /// Caches a vector, unless the cache is full of recently used ones.
-    pub(super) fn insert(&self, id: ValueId, vector: Box<[u8]>, now: u64, records: &Records) {
-        let entry = Entry { vector, used_at: now.into() };
+    pub(super) fn insert(&self, id: ValueId, sketch: Sketch, now: u64, records: &Records) {
+        let entry = Entry { sketch, used_at: now.into() };
         let mut table = self.table.write();
         if !table.has_room(&entry) {
             table.evict_some(now.saturating_sub(PROTECTED_SECONDS));
@@ -148,7 +151,7 @@ impl Table {
 
 impl Entry {
     fn bytes(&self) -> usize {
-        ENTRY_BYTES + self.vector.len()
+        Sketch::OVERHEAD_BYTES + self.sketch.components().len()
     }
 }
 
@@ -156,14 +159,14 @@ impl Entry {
 mod tests {
     use std::ops::Range;
 
-    use pontoon_kv::Index;
+    use pontoon_kv::{Index, VectorFormat};
 
     use super::*;
     use crate::state::records::NEWEST;
 
     const BYTES: usize = 3072;
     /// Leaves room for 300 vectors.
-    const SHARED_BYTES: u64 = 400 * (BYTES + ENTRY_BYTES) as u64;
+    const SHARED_BYTES: u64 = 400 * (BYTES + Sketch::OVERHEAD_BYTES) as u64;
 
     struct Caches(Vectors, Records);
 
@@ -174,12 +177,13 @@ mod tests {
 
         /// Reads these vectors, and returns the number of hits.
         fn scan(&self, ids: Range<u64>, now: u64) -> usize {
+            let sketch = Sketch::new(VectorFormat::of_bytes(BYTES), &[0; BYTES]);
             let mut hits = 0;
             for id in ids.map(ValueId) {
                 let before = hits;
                 self.0.visit(&[id], BYTES, now, |_| hits += 1);
                 if hits == before {
-                    self.0.insert(id, [0; BYTES].into(), now, &self.1);
+                    self.0.insert(id, sketch.clone(), now, &self.1);
                 }
             }
             hits

@@ -12,7 +12,7 @@ use pontoon_search::{
 };
 
 use crate::{
-    Call, ClusterTime, Failure,
+    Call, ClusterTime, Failure, VectorFormat, VisitSketch,
     data::{
         collection::{Collection, Document, Hash, Kind},
         index::DUE_LIST,
@@ -173,13 +173,17 @@ impl Index for View<'_, '_, '_> {
         self.attempt(|call, index| index.row(call, id))
     }
 
-    fn vectors(
+    fn vector(&mut self, posting: ListEntry, format: VectorFormat) -> Result<Box<[u8]>, Error> {
+        self.attempt(|call, _| call.vector(posting, format))
+    }
+
+    fn sketches(
         &mut self,
         postings: &[ListEntry],
-        vector_bytes: usize,
-        visit: &mut dyn FnMut(&[u8]),
+        format: VectorFormat,
+        visit: VisitSketch,
     ) -> Result<(), Error> {
-        self.attempt(|call, _| call.vectors(postings, vector_bytes, visit))
+        self.attempt(|call, _| call.sketches(postings, format, visit))
     }
 
     fn load(&mut self, key: &[u8], paths: &[Bytes], matches: Matches) -> Result<Vec<Option<Content>>, Error> {

@@ -26,7 +26,7 @@ use super::{
     scans::{RECORD_STEPS, SCAN_STEPS},
 };
 use crate::{
-    Command, CommandError, Database, Encoding, Failure, StoreError,
+    Command, CommandError, Database, Encoding, Failure, StoreError, VectorFormat, VisitSketch,
     data::{
         collection::PostingList,
         index::{
@@ -39,6 +39,7 @@ use crate::{
         read::LOGGED_QUERY_STEPS_MAX,
         spec::{INTERNAL, Spec, class},
     },
+    read_vector,
     store::layout::{CHUNK_BYTES, INDEX_DEFINITION, ValueId, corrupt, head_key},
 };
 
@@ -177,17 +178,23 @@ impl StoredIndex {
 }
 
 impl Call<'_, '_> {
-    /// Visits the vectors to which the postings of a vector field refer.
-    pub(crate) fn vectors(
+    /// Reads the vector to which a posting of a vector field refers.
+    pub(crate) fn vector(&mut self, posting: ListEntry, format: VectorFormat) -> Result<Box<[u8]>, Failure> {
+        self.spend(2 * format.bytes().div_ceil(CHUNK_BYTES) as u64)?;
+        Ok(read_vector(ValueId(posting.value), format.bytes(), |key| self.reader().get(key))?)
+    }
+
+    /// Visits the sketches of the vectors to which the postings of a vector field refer.
+    pub(crate) fn sketches(
         &mut self,
         postings: &[ListEntry],
-        vector_bytes: usize,
-        visit: &mut dyn FnMut(&[u8]),
+        format: VectorFormat,
+        visit: VisitSketch,
     ) -> Result<(), Failure> {
         for postings in postings.chunks(256) {
-            self.spend((2 * postings.len() * vector_bytes.div_ceil(CHUNK_BYTES)) as u64)?;
+            self.spend(postings.len() as u64)?;
             let ids: Vec<ValueId> = postings.iter().map(|posting| ValueId(posting.value)).collect();
-            self.reader().vectors(&ids, vector_bytes, visit)?;
+            self.reader().sketches(&ids, format, visit)?;
         }
         Ok(())
     }

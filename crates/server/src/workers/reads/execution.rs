@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::{
     Corruption, Database, Limit, LongString, Lookups, ReadContext, Reader, StoreError, Unanswered,
-    VisitVector,
+    VectorFormat, VisitSketch,
     layout::{CHUNK_BYTES, ValueId},
 };
 use pontoon_replica::{Answer, Input, NotExecuted, Ticket};
@@ -283,12 +283,17 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         Ok(bytes)
     }
 
-    fn vectors(&self, ids: &[ValueId], bytes: usize, visit: VisitVector<'_>) -> Result<(), StoreError> {
+    fn sketches(
+        &self,
+        ids: &[ValueId],
+        format: VectorFormat,
+        visit: VisitSketch<'_>,
+    ) -> Result<(), StoreError> {
         // Cached vectors count too, so a long search is restarted after about a millisecond.
-        self.records.set(self.records.get() + ids.len() * bytes.div_ceil(CHUNK_BYTES));
+        self.records.set(self.records.get() + ids.len() * format.bytes().div_ceil(CHUNK_BYTES));
         for part in ids.chunks(VECTORS_PER_CHECK) {
             self.check()?;
-            self.reader.vectors(part, bytes, visit)?;
+            self.reader.sketches(part, format, visit)?;
         }
         Ok(())
     }
@@ -440,7 +445,8 @@ mod tests {
     fn a_long_vector_search_is_handed_off_before_it_reads_a_vector() {
         let (store, bounds) = (MemStore::new(), records(10));
         let read = |count| {
-            Bounded::new(&store, 0, &bounds).vectors(&vec![ValueId(1); count], 2 * CHUNK_BYTES, &mut |_| {})
+            let format = VectorFormat::of_bytes(2 * CHUNK_BYTES);
+            Bounded::new(&store, 0, &bounds).sketches(&vec![ValueId(1); count], format, &mut |_| {})
         };
         assert!(matches!([read(5), read(6)], [Err(StoreError::Corrupt(_)), Err(StoreError::Abandoned)]));
     }

@@ -5,7 +5,7 @@ use std::{iter, ops::Bound, sync::Arc};
 use bytes::Bytes;
 use lsm_tree::{AbstractTree, Guard, SeqNo, Slice};
 use pontoon_kv::{
-    LongString, StoreError, VisitVector,
+    LongString, Sketch, StoreError, VectorFormat, VisitSketch,
     layout::{CHUNK_BYTES, ValueId},
     read_vector,
 };
@@ -123,26 +123,27 @@ impl Generation {
         Ok((copied == string.chunks()).then_some(joined))
     }
 
-    /// Implements [`Reader::vectors`](pontoon_kv::Reader::vectors).
-    pub(in crate::state) fn vectors(
+    /// Implements [`Reader::sketches`](pontoon_kv::Reader::sketches).
+    pub(in crate::state) fn sketches(
         &self,
         ids: &[ValueId],
-        bytes: usize,
+        format: VectorFormat,
         view: &ReadPoint,
-        visit: VisitVector<'_>,
+        visit: VisitSketch<'_>,
     ) -> Result<(), StoreError> {
         let (now, mut at) = (self.vectors.now(), 0);
         loop {
-            self.vectors.visit(&ids[at..], bytes, now, |vector| {
-                visit(vector);
+            self.vectors.visit(&ids[at..], format.dimensions, now, |sketch| {
+                visit(sketch);
                 at += 1;
             });
             let Some(&missing) = ids.get(at) else { return Ok(()) };
-            let vector = read_vector(missing, bytes, |key| self.vector_chunk(key, view))?;
+            let vector = read_vector(missing, format.bytes(), |key| self.vector_chunk(key, view))?;
             self.disk.progress();
-            visit(&vector);
+            let sketch = Sketch::new(format, &vector);
+            visit(&sketch);
             at += 1;
-            self.vectors.insert(missing, vector, now, &self.records);
+            self.vectors.insert(missing, sketch, now, &self.records);
         }
     }
 
