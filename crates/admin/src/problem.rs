@@ -114,6 +114,8 @@ pub enum Cause {
     IndexingFailures,
     /// A search index was disabled because its records are corrupt.
     CorruptIndex,
+    /// The vectors of the search indexes don't all fit into the server's cache.
+    SmallVectorCache,
     /// The size limits of the databases add up to more than a third of a server's disk.
     SmallDisk,
     /// The server's client-facing TLS certificate expires soon.

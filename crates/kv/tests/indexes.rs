@@ -119,7 +119,7 @@ fn a_query_far_ahead_of_the_backfill_gets_a_loading_error() {
     run(&mut group, "FT.CREATE i SCHEMA v VECTOR FLAT 6 TYPE FLOAT64 DIM 16384 DISTANCE_METRIC L2");
     assert_error(group.read("FT.SEARCH i *"), "LOADING not executed: index 'i' is being built (0% done)");
     settle(&mut group);
-    assert_eq!(total(&group, "*"), 140);
+    assert_eq!((total(&group, "*"), summary(&group).sketch_bytes), (140, 140 * (16_384 + 104)));
 }
 
 #[test]

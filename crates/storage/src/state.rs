@@ -103,6 +103,15 @@ impl StateOptions {
             garbage_interval: Duration::from_secs(10),
         }
     }
+
+    /// The capacity of the vector cache, in bytes.
+    pub fn vector_cache_bytes(&self) -> u64 {
+        vectors::bytes_max(self.records_bytes() as usize) as u64
+    }
+
+    fn records_bytes(&self) -> u64 {
+        self.cache_bytes / 4 * 3
+    }
 }
 
 /// A report from the store's background threads.
@@ -160,7 +169,7 @@ impl Resources {
             memtable_bytes: options.memtable_bytes,
             table_bytes: options.table_bytes,
             garbage_interval: options.garbage_interval,
-            records_bytes: options.cache_bytes / 4 * 3,
+            records_bytes: options.records_bytes(),
             cache: Arc::new(Cache::with_capacity_bytes(options.cache_bytes / 4)),
             open_files_max: options.open_files_max,
             disk: Arc::default(),

@@ -122,6 +122,7 @@ impl Diagnostics {
         let (server, frames, members) =
             (self.settings.node.0, self.history.frames(), status::members(&self.core));
         let (archive, consistency) = (self.archive.state(), status::consistency(&self.core));
+        let store_bytes = self.settings.store_bytes_within(pontoon_os::usable_memory_bytes());
         let case = Case {
             own: server,
             now: Instant::now(),
@@ -130,6 +131,7 @@ impl Diagnostics {
             frames: &frames,
             databases: &status::databases(&self.core),
             indexes: &self.core.status().indexes,
+            vector_cache_bytes: pontoon_storage::StateOptions::for_memory(store_bytes).vector_cache_bytes(),
             backup_age_s: self.backup_age_s(),
             archive: archive.as_ref(),
             consistency: consistency.as_ref(),

@@ -55,6 +55,8 @@ pub(crate) struct Case<'a> {
     pub(crate) frames: &'a [Arc<Frame>],
     pub(crate) databases: &'a [DatabaseStatus],
     pub(crate) indexes: &'a [IndexStatus],
+    /// The capacity of this server's vector cache.
+    pub(crate) vector_cache_bytes: u64,
     /// `None`: the cluster has never had a backup.
     pub(crate) backup_age_s: Option<u64>,
     pub(crate) archive: Option<&'a ArchiveState>,

@@ -17,6 +17,8 @@ pub struct IndexStatus {
     pub(crate) name: String,
     pub(crate) documents: u64,
     pub(crate) bytes: u64,
+    #[serde(skip)]
+    pub(crate) sketch_bytes: u64,
     pub(crate) failures: u64,
     /// `None` once the backfill is complete.
     pub(crate) backfill_percent: Option<u8>,
@@ -25,10 +27,10 @@ pub struct IndexStatus {
 
 impl From<IndexSummary> for IndexStatus {
     fn from(index: IndexSummary) -> IndexStatus {
-        let IndexSummary { documents, bytes, failures, is_corrupt, .. } = index;
+        let IndexSummary { documents, bytes, sketch_bytes, failures, is_corrupt, .. } = index;
         let (database, name) = (index.database.number(), escape(&index.name));
         let backfill_percent = index.progress.map(|share| (100.0 * share) as u8);
-        IndexStatus { database, name, documents, bytes, failures, backfill_percent, is_corrupt }
+        IndexStatus { database, name, documents, bytes, sketch_bytes, failures, backfill_percent, is_corrupt }
     }
 }
 

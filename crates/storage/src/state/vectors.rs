@@ -129,9 +129,14 @@ impl Vectors {
     }
 }
 
+/// The most memory that vectors may borrow from a record cache of this size.
+pub(super) fn bytes_max(records_bytes: usize) -> usize {
+    records_bytes / 4 * 3
+}
+
 impl Table {
     fn has_room(&self, entry: &Entry) -> bool {
-        self.bytes + entry.bytes() <= self.shared_bytes / 4 * 3
+        self.bytes + entry.bytes() <= bytes_max(self.shared_bytes)
     }
 
     fn bytes_for_records(&self) -> usize {

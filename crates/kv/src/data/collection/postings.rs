@@ -41,6 +41,10 @@ impl PostingList {
         self.root == EMPTY_LEAF
     }
 
+    pub(crate) fn len(&self) -> Result<u64, Failure> {
+        Ok(Tree::open(&self.root, true)?.len())
+    }
+
     /// Sets the value of a posting, or removes the posting. Returns whether it existed.
     pub(crate) fn set(
         &mut self,

@@ -11,10 +11,12 @@ const SPACE_AMPLIFICATION: u64 = 3;
 pub(super) fn problems(case: &Case) -> Vec<Problem> {
     // The sizes and limits are this server's, so they are stale if it isn't keeping up.
     match (case.health.leader, case.health.fault(case.own)) {
-        (Some(_), None | Some(Fault::DiskFull)) => [full, small_disk, indexing_failures, corrupt_index]
-            .iter()
-            .filter_map(|rule| rule(case))
-            .collect(),
+        (Some(_), None | Some(Fault::DiskFull)) => {
+            [full, small_disk, indexing_failures, corrupt_index, small_vector_cache]
+                .iter()
+                .filter_map(|rule| rule(case))
+                .collect()
+        }
         _ => Vec::new(),
     }
 }
@@ -104,6 +106,21 @@ fn corrupt_index(case: &Case) -> Option<Problem> {
         "Index \"{name}\" in database {database} is corrupt: drop it without DD, and create it again."
     );
     Some(Problem::new(Cause::CorruptIndex, sentence, format!("redis-cli -u URL -n {database} ft.info NAME")))
+}
+
+fn small_vector_cache(case: &Case) -> Option<Problem> {
+    let needed = case.indexes.iter().map(|index| index.sketch_bytes).fold(0, u64::saturating_add);
+    let IndexStatus { database, name, .. } = case.indexes.iter().max_by_key(|index| index.sketch_bytes)?;
+    let sentence = format!(
+        "Caching all vectors takes {}, but server {} has room for {}, so vector searches may have to read \
+         from disk. Index \"{name}\" in database {database} needs the most. Raise --memory-bytes.",
+        size(needed),
+        case.own,
+        size(case.vector_cache_bytes)
+    );
+    let next = format!("redis-cli -u URL -n {database} ft.info NAME");
+    (needed > case.vector_cache_bytes)
+        .then(|| Problem::new(Cause::SmallVectorCache, sentence, next).of(case.own))
 }
 
 /// Formats a size for a sentence: `1.5 GiB`.

@@ -21,6 +21,7 @@ fn case<'a>(health: &'a Health, members: &'a [Member], frames: &'a [Arc<Frame>])
         frames,
         databases: &[],
         indexes: &[],
+        vector_cache_bytes: 100,
         backup_age_s: None,
         archive: None,
         consistency: None,
@@ -444,4 +445,14 @@ fn indexes_are_reported_for_failures_and_corruption() {
     assert_eq!(with(0, false), []);
     assert_eq!(with(1, false), [(Cause::IndexingFailures, None)]);
     assert_eq!(with(0, true), [(Cause::CorruptIndex, None)]);
+}
+
+#[test]
+fn the_vectors_of_all_indexes_must_fit_into_the_cache() {
+    let (members, health) = (voters(3), health(&voters(3), |_| {}));
+    let with = |sizes: [u64; 2]| {
+        let indexes = sizes.map(|sketch_bytes| IndexStatus { sketch_bytes, ..IndexStatus::default() });
+        named(Case { indexes: &indexes, ..case(&health, &members, &[]) }.examine())
+    };
+    assert_eq!([with([50, 50]), with([50, 51])], [vec![], vec![(Cause::SmallVectorCache, Some(1))]]);
 }

@@ -1,13 +1,15 @@
 //! Descriptions of indexes, for `FT.INFO` and the operators' tools.
 
 use bytes::Bytes;
+use pontoon_search::{Sketch, list};
 
 use super::StoredIndex;
 use crate::{
     Call, Database, Encoding, Failure, Reader, StoreError,
     data::{
+        collection::PostingList,
         counts::Counts,
-        index::{Catalog, IndexState, LAST_FAILURE, LastFailure},
+        index::{Catalog, IndexState, LAST_FAILURE, LIST, LastFailure},
     },
 };
 
@@ -29,6 +31,8 @@ pub struct IndexSummary {
     pub last_id: u64,
     /// The index's share of its database's size, in bytes.
     pub bytes: u64,
+    /// The memory that a server needs to cache all vectors of the index, in bytes.
+    pub sketch_bytes: u64,
     /// Number of existing documents that couldn't be indexed.
     pub failures: u64,
     /// The key and the reason of the latest failure, or `None` if no failure remains.
@@ -39,7 +43,8 @@ pub struct IndexSummary {
     pub is_corrupt: bool,
 }
 
-/// Describes all indexes of a state, oldest first. Reads four records per index.
+/// Describes all indexes of a state, oldest first. Reads four records per index, and one per
+/// vector field.
 ///
 /// # Errors
 ///
@@ -58,8 +63,23 @@ impl StoredIndex {
     pub(crate) fn summary(&self, call: &mut Call) -> Result<IndexSummary, Failure> {
         let summary = self.describe(call.reader(), call.counts(self.definition.database)?)?;
         call.hold(summary.last_failure.as_ref().map_or(0, |(key, _)| key.len()))?;
-        call.spend(2)?;
+        call.spend(2 + self.definition.schema.fields.len() as u64)?;
         Ok(summary)
+    }
+
+    fn sketch_bytes(&self, reader: &dyn Reader) -> Result<u64, StoreError> {
+        let mut bytes = 0_u64;
+        for (id, field) in self.definition.schema.fields.iter().enumerate() {
+            if let Some(vector) = field.vector()
+                && let Some(record) = reader.get(&self.id().key(LIST, &list::vectors(id)))?
+                && let Ok(Ok(count)) = PostingList::decode(record).map(|list| list.len())
+            {
+                bytes = bytes.saturating_add(
+                    count.saturating_mul((Sketch::OVERHEAD_BYTES + vector.dimensions) as u64),
+                );
+            }
+        }
+        Ok(bytes)
     }
 
     fn describe(&self, reader: &dyn Reader, counts: Counts) -> Result<IndexSummary, StoreError> {
@@ -77,6 +97,7 @@ impl StoredIndex {
             documents: state.totals.documents,
             last_id: state.last_id,
             bytes: state.totals.bytes,
+            sketch_bytes: self.sketch_bytes(reader)?,
             failures: state.totals.failures,
             last_failure: last_failure.map(|LastFailure(key, reason)| (key, reason)),
             progress: state
