@@ -1,6 +1,7 @@
 //! Maintenance of search indexes: background work, sizes, limits and corruption.
 
 mod costs;
+mod large;
 mod random;
 mod scan;
 

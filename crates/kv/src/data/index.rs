@@ -16,12 +16,12 @@ use bytes::{BufMut, Bytes};
 use pontoon_search::{FieldId, ListEntry, Row};
 
 pub(crate) use self::{
-    catalog::{Catalog, CatalogMark, ChangeKind},
+    catalog::{Catalog, CatalogMark, ChangeKind, DocumentChange},
     definition::Definition,
 };
 use super::{
     collection::{Paged, PostingList},
-    record::Chunked,
+    record::{Chunked, Head, Value},
 };
 use crate::{
     ClusterTime, Database, DecodeError, Reader, StoreError,
@@ -51,6 +51,8 @@ pub(crate) const REMOVED: u64 = 0;
 pub(crate) const KEY_EXPIRES: u64 = 0;
 /// Value in the due list of a document that loses an indexed field.
 const FIELD_EXPIRES: u64 = 1;
+/// The field expiry of a document that a write has left to background work. It's always due.
+pub(crate) const DEFERRED: ClusterTime = ClusterTime(1);
 
 /// The id of an index, which is drawn like a value id and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,16 +94,16 @@ pub(crate) struct DocumentRecord {
     pub(crate) bytes: u64,
     /// The [end](super::record::Head::end) of the key.
     pub(crate) end: Option<ClusterTime>,
-    /// The first expiry among the indexed fields.
+    /// The first expiry among the indexed fields, or [`DEFERRED`].
     pub(crate) field_expiry: Option<ClusterTime>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
     Indexed,
-    /// The document doesn't fit the schema, or its value is corrupt.
+    /// The document doesn't fit the schema or the limits of a row, or its value is corrupt.
     Invalid,
-    /// Indexing the document in the background exceeded the limits of a write.
+    /// Indexing in the background has exceeded the limits of a write, or is still pending.
     OverBudget,
 }
 
@@ -190,6 +192,11 @@ impl RowRecord {
 
 pub(crate) fn decode<T: Encoding>(record: Bytes) -> Result<T, StoreError> {
     T::decode(record).map_err(|error| corrupt(format_args!("the {}", T::NAME), error))
+}
+
+/// The size of a key's value, or 0 for a string.
+pub(crate) fn document_bytes(head: &Head) -> u64 {
+    if let Value::Collection(collection) = &head.value { collection.bytes() } else { 0 }
 }
 
 pub(crate) fn name_key(database: Database, name: &[u8]) -> Bytes {

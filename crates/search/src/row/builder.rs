@@ -39,7 +39,8 @@ impl Row {
     ///
     /// # Errors
     ///
-    /// [`Error::Unindexable`] if a value doesn't suit its field, or the document exceeds a limit.
+    /// [`Error::Unindexable`] if a value doesn't suit its field, and [`Error::TooLarge`] if the
+    /// document exceeds a limit.
     pub fn build(
         schema: &Schema,
         key: &[u8],
@@ -49,7 +50,7 @@ impl Row {
     ) -> Result<Analyzed> {
         let mut row = Vec::with_capacity(key.len() + 48 * values.len());
         put_chunk(&mut row, &[key]);
-        let bytes_max = row.len() + ROW_BYTES_MAX;
+        let key_bytes = row.len();
         let mut section = Vec::with_capacity(256);
         let mut tokens = Tokens::default();
         let mut vectors = Vec::new();
@@ -75,9 +76,7 @@ impl Row {
             terms += Section::decode(&section).unwrap_or_default().entries().count();
             put_chunk(&mut row, &[&section]);
             check_limit(field, terms, TERMS_MAX, "distinct terms per document")?;
-            if row.len() > bytes_max {
-                return Err(failure(field, format_args!("More than {ROW_BYTES_MAX} bytes of terms")));
-            }
+            check_limit(field, row.len() - key_bytes, ROW_BYTES_MAX, "bytes of terms")?;
         }
         Ok(Analyzed { row: Row(row.into()), vectors })
     }
@@ -136,7 +135,7 @@ impl Analyzer<'_> {
         let mut bytes = 0;
         for item in value.items() {
             if let (Value::String(text), None) = (item, self.field.vector()) {
-                bytes += text.len().max(1);
+                bytes += if self.field.no_index { 0 } else { text.len().max(1) };
                 check_limit(self.field, bytes, ROW_BYTES_MAX, "bytes")?;
                 self.meter.spend(text.len() as u64 / 2)?;
             }
@@ -281,7 +280,10 @@ impl Analyzer<'_> {
 }
 
 fn check_limit(field: &Field, count: usize, max: usize, unit: &str) -> Result<()> {
-    if count <= max { Ok(()) } else { Err(failure(field, format_args!("More than {max} {unit}"))) }
+    if count <= max {
+        return Ok(());
+    }
+    Err(Error::TooLarge(format!("More than {max} {unit} (field `{}`)", printable(&field.name))))
 }
 
 fn failure(field: &Field, reason: impl Display) -> Error {

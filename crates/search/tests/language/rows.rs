@@ -29,7 +29,6 @@ fn values_are_split_into_terms() {
 
 #[test]
 fn one_bad_value_makes_the_document_unindexable() {
-    let distinct: String = (0..=TERMS_MAX).map(|number| format!("{number:05},")).collect();
     for (key_type, field, value, reason) in [
         ("HASH", "NUMERIC", string("nan"), "Invalid numeric value: 'nan' (field `f`)"),
         ("HASH", "GEO", string("1,89"), "Invalid geo string"),
@@ -39,12 +38,23 @@ fn one_bad_value_makes_the_document_unindexable() {
         ("JSON", "TEXT", Value::Array(vec![string("x"), Value::Object]), "Invalid JSON type"),
         ("JSON", VECTOR, string("ab"), "one array of 2 numbers"),
         ("JSON", VECTOR, Value::Array(vec![Value::Number(256.0); 2]), "out of range"),
-        ("HASH", "TAG", string(&distinct), "16384 distinct terms"),
-        ("HASH", "TAG INDEXEMPTY", string(&",".repeat(1 << 17)), "131072 terms"),
-        ("HASH", "TEXT", string(&" ".repeat((1 << 20) + 1)), "1048576 bytes"),
     ] {
         let result = build(&schema(&format!("ON {key_type} SCHEMA f {field}")), &[value]);
         assert!(matches!(&result, Err(Error::Unindexable(text)) if text.contains(reason)), "{result:?}");
+    }
+}
+
+#[test]
+fn only_indexed_content_counts_toward_the_limits_of_a_row() {
+    let distinct: String = (0..=TERMS_MAX).map(|number| format!("{number:05},")).collect();
+    for (field, text, reason) in [
+        ("TAG", distinct, "16384 distinct terms"),
+        ("TAG INDEXEMPTY", ",".repeat(1 << 17), "131072 terms"),
+        ("TEXT", " ".repeat((1 << 20) + 1), "1048576 bytes"),
+    ] {
+        let result = build(&schema(&format!("SCHEMA f {field}")), &[string(&text)]);
+        assert!(matches!(&result, Err(Error::TooLarge(text)) if text.contains(reason)), "{result:?}");
+        build(&schema(&format!("SCHEMA f {field} NOINDEX")), &[string(&text)]).unwrap();
     }
 }
 

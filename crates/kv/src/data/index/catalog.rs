@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, iter, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Definition, IndexId, IndexState, decode, name_key};
+use super::{Definition, IndexId, IndexState, decode, document_bytes, name_key};
 use crate::{
     Database, Encoding, Reader, StoreError,
     data::{
@@ -62,6 +62,8 @@ pub(crate) struct DocumentChange {
     pub(crate) store_key: Bytes,
     pub(crate) key: Bytes,
     pub(crate) kind: ChangeKind,
+    /// The size of the value before the change, or 0 if it was no document.
+    pub(crate) old_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -203,13 +205,14 @@ impl Overlay<'_> {
             self.note_document(
                 store_key,
                 key,
+                old,
                 if new.is_some() { ChangeKind::Value } else { ChangeKind::Removal },
             );
         }
     }
 
     #[inline(never)]
-    fn note_document(&mut self, store_key: &Bytes, key: &[u8], kind: ChangeKind) {
+    fn note_document(&mut self, store_key: &Bytes, key: &[u8], old: Option<&Head>, kind: ChangeKind) {
         let mut matched = 0;
         let indexes = self.indexes.covering(database_of(store_key), key, &mut matched);
         self.usage.steps += matched / MATCHED_BYTES_PER_STEP;
@@ -225,6 +228,7 @@ impl Overlay<'_> {
                 store_key: store_key.clone(),
                 key: key.clone(),
                 kind,
+                old_bytes: old.map_or(0, document_bytes),
             });
         }
     }

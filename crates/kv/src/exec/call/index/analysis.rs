@@ -26,7 +26,7 @@ const VALUE_BYTES: usize = 32;
 
 pub(super) struct Analysis {
     /// The row and its changed vectors, or the reason why the document can't be indexed.
-    pub(super) result: Result<Analyzed, String>,
+    pub(super) result: Result<Analyzed, Error>,
     /// The first expiry among the indexed fields.
     pub(super) field_expiry: Option<ClusterTime>,
 }
@@ -82,14 +82,14 @@ impl StoredIndex {
                     let mut meter = RowMeter { call, failure: None };
                     match Row::build(&self.definition.schema, key, &values, old, &mut meter) {
                         Ok(analyzed) => Ok(analyzed),
-                        Err(Error::Unindexable(reason)) => Err(reason),
+                        Err(reason @ (Error::Unindexable(_) | Error::TooLarge(_))) => Err(reason),
                         Err(error) => return Err(meter.failure.unwrap_or_else(|| search_failure(error))),
                     }
                 }
                 // A path's filter can't be evaluated on this document.
                 Err(Failure::Command(error)) if error.limit().is_none() => {
                     call.check_budget()?;
-                    Err(error.to_string())
+                    Err(Error::Unindexable(error.to_string()))
                 }
                 Err(Failure::Store(StoreError::Corrupt(reason))) => {
                     let database = self.definition.database;
@@ -99,7 +99,7 @@ impl StoredIndex {
                         Some(head),
                         reason.clone(),
                     ));
-                    Err(reason)
+                    Err(Error::Unindexable(reason))
                 }
                 Err(failure) => return Err(failure),
             };

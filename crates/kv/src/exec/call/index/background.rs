@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Maximum weight of one round of work, apart from the document with which it ends.
-const WEIGHT_MAX: u64 = reaper::ENTRY_STEPS_MAX * STEP_WEIGHT;
+pub(super) const WEIGHT_MAX: u64 = reaper::ENTRY_STEPS_MAX * STEP_WEIGHT;
 /// Weight that an empty entry may spend for each chunk that the reaper may free.
 const WEIGHT_PER_CHUNK: u64 = 16 * STEP_WEIGHT;
 /// Maximum memory for indexing one document, if `write-memory-max` allows as much.
@@ -271,7 +271,7 @@ impl StoredIndex {
         let (command, mut budget, before) = (call.command, Budget::new(0, true), self.state.clone());
         let savepoint = call.log().open_savepoint();
         let limited = &mut Call::in_log(command, &limits, &mut budget, call.log());
-        let error = match self.update(limited, store_key, key, ChangeKind::Value) {
+        let error = match self.update(limited, store_key, key, old) {
             Err(Failure::Command(error)) => error,
             result => {
                 call.log().close_savepoint();

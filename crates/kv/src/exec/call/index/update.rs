@@ -1,19 +1,20 @@
 //! Index maintenance: compares a document with its row, and writes the difference.
 
 use bytes::Bytes;
-use pontoon_search::{Analyzed, Change, FieldId, Row, list};
+use pontoon_search::{Analyzed, Change, Error, FieldId, Row, list, printable};
 
-use super::{StoredIndex, analysis::Analysis, inconsistent, search_failure};
+use super::{StoredIndex, analysis::Analysis, background::WEIGHT_MAX, inconsistent, search_failure};
 use crate::{
-    Call, Encoding, Failure, StoreError,
+    Call, CommandError, Encoding, Failure, StoreError,
     data::{
         collection::PostingList,
         index::{
-            ChangeKind, DICTIONARY, DUE_LIST, DocumentRecord, IndexState, LAST_FAILURE, LIST, LastFailure,
-            REMOVED, RowRecord, STATE, Status,
+            ChangeKind, DEFERRED, DICTIONARY, DUE_LIST, DocumentChange, DocumentRecord, IndexState,
+            LAST_FAILURE, LIST, LastFailure, REMOVED, RowRecord, STATE, Status, document_bytes,
         },
         record::{Chunked, Head},
     },
+    exec::spec::{Categories, DENYOOM},
 };
 
 /// Size that a document counts for, besides its key, row, postings and vectors.
@@ -24,6 +25,16 @@ const POSTING_BYTES: u64 = 12;
 const POSTING_ELEMENTS: u64 = 4;
 /// Number of a removed document's postings that are purged in one go.
 const PURGED_AT_ONCE: usize = 512;
+/// Size from which indexing a document might exceed the limits of a write.
+const LARGE_BYTES: u64 = 128 << 10;
+
+/// What happens if a valid document exceeds the limits of a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Oversize {
+    Refuse,
+    /// The document is stored, and counts as an indexing failure.
+    Report,
+}
 
 type Vectors = Vec<(FieldId, Chunked)>;
 
@@ -50,9 +61,7 @@ impl Call<'_, '_> {
         for changes in changes.chunk_by(|one, other| one.index == other.index) {
             let Some(definition) = self.log().indexes.get(changes[0].index) else { continue };
             StoredIndex::open(self, definition)?.maintain(self, |index, call| {
-                changes
-                    .iter()
-                    .try_for_each(|change| index.update(call, &change.store_key, &change.key, change.kind))
+                changes.iter().try_for_each(|change| index.apply(call, change))
             })?;
         }
         Ok(())
@@ -98,23 +107,50 @@ impl StoredIndex {
         call.index_record(&self.id().document_key(store_key))
     }
 
-    /// Makes the index reflect the current value of a key that it covers.
+    /// Makes the index reflect the current value of a key, on behalf of background work.
     pub(super) fn update(
         &mut self,
         call: &mut Call,
         store_key: &[u8],
         key: &[u8],
-        kind: ChangeKind,
+        old: Option<DocumentRecord>,
     ) -> Result<(), Failure> {
-        let old = self.document_record(call, store_key)?;
-        let new = match (self.document(call, store_key, key)?, old) {
-            (None, _) => None,
-            (Some(head), Some(old)) if kind == ChangeKind::Expiry => {
-                Some(DocumentRecord { end: head.end(), ..old })
-            }
-            (Some(head), _) => Some(self.index_document(call, key, &head, old)?),
-        };
+        let head = self.document(call, store_key, key)?;
+        let new =
+            head.map(|head| self.index_document(call, key, &head, old, Oversize::Report)).transpose()?;
         self.replace_document(call, store_key, old, new)
+    }
+
+    /// Makes the index reflect a write. Only a client that adds data can be refused for its size,
+    /// so that imports never get stuck, and a document that is too large can always be trimmed.
+    fn apply(&mut self, call: &mut Call, change: &DocumentChange) -> Result<(), Failure> {
+        let DocumentChange { store_key, key, kind, old_bytes, .. } = change;
+        let old = self.document_record(call, store_key)?;
+        let Some(head) = self.document(call, store_key, key)? else {
+            return self.replace_document(call, store_key, old, None);
+        };
+        let bytes = document_bytes(&head);
+        // `HEXPIRE` adds a few bytes but no data, whereas `RENAME` brings a whole new document.
+        let may_add = call.spec().has(DENYOOM) || call.spec().categories().contains(Categories::KEYSPACE);
+        let adds_data = may_add && *kind != ChangeKind::Expiry && bytes >= *old_bytes;
+        let may_exceed_budget = match old.map(|old| old.status) {
+            Some(Status::OverBudget) => true,
+            Some(Status::Indexed) if !call.is_imported() => false,
+            _ => bytes >= LARGE_BYTES,
+        };
+        let new = match old {
+            Some(old) if *kind == ChangeKind::Expiry => old,
+            _ if adds_data && self.definition.is_live() && !call.is_imported() => {
+                self.index_document(call, key, &head, old, Oversize::Refuse)?
+            }
+            _ if may_exceed_budget => {
+                call.log().indexes.debts.insert(self.id(), WEIGHT_MAX);
+                let record = old.unwrap_or_else(|| self.write_unindexed(call, key, Status::OverBudget));
+                DocumentRecord { field_expiry: Some(DEFERRED), ..record }
+            }
+            _ => self.index_document(call, key, &head, old, Oversize::Report)?,
+        };
+        self.replace_document(call, store_key, old, Some(DocumentRecord { end: head.end(), ..new }))
     }
 
     /// Writes the row, postings and vectors of a document, and returns its new record.
@@ -124,6 +160,7 @@ impl StoredIndex {
         key: &[u8],
         head: &Head,
         old: Option<DocumentRecord>,
+        oversize: Oversize,
     ) -> Result<DocumentRecord, Failure> {
         let start_weight = call.log().usage.weight();
         let old_id = old.filter(|old| old.status == Status::Indexed).map(|old| old.id);
@@ -137,7 +174,15 @@ impl StoredIndex {
                     self.write_row(call, record.id, old_row, vectors.unwrap_or_default(), analyzed)?;
                 DocumentRecord { length, bytes: record.bytes + bytes, ..record }
             }
-            Err(reason) => self.write_failure(call, key, Status::Invalid, reason),
+            Err(Error::TooLarge(reason)) if oversize == Oversize::Refuse => {
+                let name = printable(&self.definition.name);
+                let text = format!(
+                    "ERR not executed: the document is too large for index '{name}': {reason}; split it, or \
+                     move the text to a field that isn't indexed"
+                );
+                return Err(CommandError::from(text).into());
+            }
+            Err(reason) => self.write_failure(call, key, Status::Invalid, reason.to_string()),
         };
         // Writes must not create background work faster than it gets done.
         if self.state.totals.removed > 0 || field_expiry.is_some() {
@@ -155,9 +200,15 @@ impl StoredIndex {
         status: Status,
         reason: String,
     ) -> DocumentRecord {
-        let (record, key) = (self.new_record(None, status, key), Bytes::copy_from_slice(key));
-        call.log().put(self.id().row_key(record.id), Some(RowRecord::Failed(key.clone()).encode()));
-        call.log().put(self.id().key(LAST_FAILURE, b""), Some(LastFailure(key, reason).encode()));
+        let failure = LastFailure(Bytes::copy_from_slice(key), reason);
+        call.log().put(self.id().key(LAST_FAILURE, b""), Some(failure.encode()));
+        self.write_unindexed(call, key, status)
+    }
+
+    fn write_unindexed(&mut self, call: &mut Call, key: &[u8], status: Status) -> DocumentRecord {
+        let (record, row) =
+            (self.new_record(None, status, key), RowRecord::Failed(Bytes::copy_from_slice(key)));
+        call.log().put(self.id().row_key(record.id), Some(row.encode()));
         record
     }
 
