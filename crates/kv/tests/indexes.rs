@@ -124,6 +124,40 @@ fn a_query_far_ahead_of_the_backfill_gets_a_loading_error() {
 }
 
 #[test]
+fn adding_a_field_interrupts_no_query_on_the_others() {
+    let mut group = slow_group();
+    run(&mut group, "FT.CREATE i SCHEMA t TEXT");
+    for number in 0..140 {
+        apply(
+            &mut group,
+            [words(&["HSET", &format!("d{number}"), "t", "all", "v", &"0".repeat(128 << 10), "n", "1"])],
+        );
+    }
+    run(&mut group, "FT.ALTER i SCHEMA ADD v VECTOR FLAT 6 TYPE FLOAT64 DIM 16384 DISTANCE_METRIC L2");
+    run(&mut group, "FT.ALTER i SCHEMA ADD n NUMERIC");
+    group.machine = open(group.machine.store().clone());
+    assert_eq!(["*", "all SORTBY t"].map(|query| total(&group, query)), [140; 2]);
+    assert_error(group.read("FT.SEARCH i * SORTBY n"), "LOADING");
+}
+
+#[test]
+fn adding_a_field_visits_only_the_documents_of_the_index() {
+    let mut group = slow_group();
+    run(&mut group, CREATE);
+    fill(&mut group, 10);
+    run(&mut group, r#"EVAL "for i = 1, 3000 do redis.call('SET', i, 1) end" 0"#);
+    run(&mut group, "FT.ALTER i SCHEMA ADD v AS g TAG");
+    let Reply::Table(groups) = group.read("FT.AGGREGATE i * GROUPBY 1 @g") else { panic!("no table") };
+    assert_eq!((groups.total, total(&group, "@g:{ab}")), (1, 10));
+    assert_eq!(summary(&group).progress, Some(0.1));
+    for _ in 0..10 {
+        group.clock += 100;
+        group.machine.apply(&[group.entry(&[])]).unwrap();
+    }
+    assert_eq!((summary(&group).progress, total(&group, "@g:{ab}")), (None, 10));
+}
+
+#[test]
 fn an_identical_create_revives_a_dropped_index() {
     let mut group = slow_group();
     run(&mut group, CREATE);

@@ -23,8 +23,9 @@ pub trait Index: Meter {
     /// Returns the totals of the stored rows, without [`Corrections`].
     fn statistics(&mut self) -> Result<Statistics>;
 
-    /// Returns the differences between the stored index and the documents. A query calls this once.
-    fn corrections(&mut self) -> Result<Corrections>;
+    /// Returns the differences between the stored index and the documents. A query calls this once,
+    /// with the last field that it uses. Rows that lack only later fields needn't be corrected.
+    fn corrections(&mut self, last_field: Option<FieldId>) -> Result<Corrections>;
 
     /// Counts the postings of a list whose order is in a range, without reading them. A list that
     /// doesn't exist is empty.

@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 pub use self::{matcher::Matcher, pattern::Pattern};
-use crate::{FieldId, Language, geo::Circle};
+use crate::{FieldId, Language, geo::Circle, list};
 
 /// The options of a command that affect the meaning of its query.
 #[derive(Debug, Clone, Default)]
@@ -131,6 +131,17 @@ pub enum Node {
 }
 
 impl Node {
+    /// Returns the last field of the schema on which the condition depends.
+    pub(crate) fn last_field(&self) -> Option<FieldId> {
+        match self {
+            Node::Term(term) => term.lists.iter().map(|name| list::field(name)).max(),
+            Node::Pattern(pattern) => pattern.fields.iter().copied().max(),
+            Node::Range { field, .. } | Node::Geo { field, .. } => Some(*field),
+            Node::VectorRange(range) => Some(range.field),
+            _ => self.children().iter().filter_map(Node::last_field).max(),
+        }
+    }
+
     /// Returns the direct operands. A leaf has none.
     pub fn children(&self) -> &[Node] {
         match self {

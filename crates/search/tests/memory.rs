@@ -167,7 +167,7 @@ impl Index for MemoryIndex {
         Ok(Statistics { documents: self.rows.len() as u64, length: self.length })
     }
 
-    fn corrections(&mut self) -> Result<Corrections> {
+    fn corrections(&mut self, _: Option<usize>) -> Result<Corrections> {
         let ids = self.outdated.iter().copied().rev();
         let documents = ids.clone().filter(|id| self.hashes.contains_key(id)).map(|id| {
             let Analyzed { row, vectors } = self.analyze(id);

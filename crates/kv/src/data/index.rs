@@ -69,6 +69,9 @@ pub(crate) struct IndexState {
     pub(crate) backfill: Bytes,
     /// Number of keys that the backfill has visited.
     pub(crate) visited: u64,
+    /// During the backfill of an `FT.ALTER`, the number of fields that every row already has. Zero
+    /// during the first backfill.
+    pub(crate) complete_fields: u64,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -277,10 +280,13 @@ impl Encoding for IndexState {
             put_varint(out, number);
         }
         put_bytes(out, &self.backfill);
+        if self.is_backfilling() {
+            put_varint(out, self.complete_fields);
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<IndexState, DecodeError> {
-        Ok(IndexState {
+        let state = IndexState {
             is_corrupt: from.bool("is corrupt")?,
             last_id: read_counter(from)?,
             totals: Totals {
@@ -292,7 +298,9 @@ impl Encoding for IndexState {
             },
             visited: read_counter(from)?,
             backfill: from.bytes()?,
-        })
+            complete_fields: 0,
+        };
+        Ok(IndexState { complete_fields: if state.is_backfilling() { from.varint()? } else { 0 }, ..state })
     }
 }
 

@@ -34,7 +34,7 @@ const GROUPINGS_MAX: usize = 16;
 /// [`Error::Invalid`] for a malformed or unsupported request, or if an expression fails for any
 /// row, and any error of the index.
 pub fn aggregate(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) -> Result<Reply> {
-    let context = &mut Context::open(index, schema)?;
+    let context = &mut Context::new(index, schema);
     let mut options = Options::default();
     let request = Request::parse(context, arguments, |keyword, rest| options.parse(keyword, rest))?;
     let query = request.query(context)?;
@@ -53,7 +53,7 @@ pub fn aggregate(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) ->
     }
 
     let input = builder.earlier.first().unwrap_or(&builder.columns);
-    let mut selection = Selection::open(context, &query, None)?;
+    let mut selection = Selection::open(context, &query, None, input.sources.iter())?;
     if let (Some((_, Some(scorer))), None) = (&mut scores, &query.knn) {
         scorer.use_postings(context)?;
     }

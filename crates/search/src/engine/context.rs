@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::selection::Keys;
-use crate::{Corrections, Index, Meter, Pattern, Result, Row, Schema, Strategy, Unindexed};
+use crate::{Corrections, FieldId, Index, Meter, Pattern, Result, Row, Schema, Strategy, Unindexed};
 
 /// Number of bytes that can be copied for the price of an element.
 const BYTES_PER_ELEMENT: usize = 16;
@@ -25,21 +25,28 @@ pub(super) struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
-    pub(super) fn open(index: &'a mut dyn Index, schema: &'a Schema) -> Result<Self> {
-        let Corrections { mut hidden, documents } = index.corrections()?;
-        hidden.sort_unstable();
-        let held_bytes = 8 * hidden.len() + documents.iter().map(Unindexed::bytes).sum::<usize>();
-        let unindexed = documents.into_iter().map(|document| (document.id, document)).collect();
-        Ok(Context {
+    pub(super) fn new(index: &'a mut dyn Index, schema: &'a Schema) -> Self {
+        let (hidden, unindexed, expansions) = Default::default();
+        Context {
             index,
             schema,
             hidden,
             unindexed,
-            expansions: BTreeMap::new(),
+            expansions,
             last_row: None,
-            held_bytes,
+            held_bytes: 0,
             temporary_bytes: 0,
-        })
+        }
+    }
+
+    /// Loads the [corrections](Index::corrections), which must precede any use of postings.
+    pub(super) fn correct(&mut self, last_field: Option<FieldId>) -> Result<()> {
+        let Corrections { hidden, documents } = self.index.corrections(last_field)?;
+        self.held_bytes += 8 * hidden.len() + documents.iter().map(Unindexed::bytes).sum::<usize>();
+        self.hidden = hidden;
+        self.hidden.sort_unstable();
+        self.unindexed = documents.into_iter().map(|document| (document.id, document)).collect();
+        Ok(())
     }
 
     pub(super) fn is_hidden(&self, id: u64) -> bool {

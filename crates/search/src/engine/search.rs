@@ -26,7 +26,7 @@ use crate::{Arguments, Error, Index, KeyType, Node, Result, Schema};
 ///
 /// [`Error::Invalid`] for a malformed or unsupported request, and any error of the index.
 pub fn search(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) -> Result<Reply> {
-    let context = &mut Context::open(index, schema)?;
+    let context = &mut Context::new(index, schema);
     let mut options = Options { cells: [Cell::Key, Cell::Content].into(), ..Options::default() };
     let request = Request::parse(context, arguments, |keyword, rest| options.parse(schema, keyword, rest))?;
     let mut query = request.query(context)?;
@@ -39,7 +39,7 @@ pub fn search(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) -> Re
     let columns = options.columns(context, distances)?;
     let mut scorer = Scorer::new(context, &query.filter)?;
 
-    let selection = Selection::open(context, &query, options.keys)?;
+    let selection = Selection::open(context, &query, options.keys, sort.iter().map(|(source, _)| source))?;
     let page = options.page;
     let (total, ids) = match (&sort, &mut scorer) {
         _ if page.count == 0 => order::as_selected(context, selection, page),

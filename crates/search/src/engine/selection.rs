@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, vec};
 
 use super::{
+    columns::Source,
     context::Context,
     cursor::{BATCH_MAX, Cursor, END, ListCursor, scan},
     distance::document_matches,
@@ -26,7 +27,18 @@ pub(super) enum Selection<'q> {
 }
 
 impl<'q> Selection<'q> {
-    pub(super) fn open(context: &mut Context, query: &'q Query, keys: Option<Keys<'q>>) -> Result<Self> {
+    /// Starts a query whose caller will read these `sources` of the selected documents.
+    pub(super) fn open<'s>(
+        context: &mut Context,
+        query: &'q Query,
+        keys: Option<Keys<'q>>,
+        sources: impl Iterator<Item = &'s Source<'s>>,
+    ) -> Result<Self> {
+        let read =
+            sources.filter_map(|source| if let Source::Row(field) = source { Some(*field) } else { None });
+        context.correct(
+            read.chain(query.filter.last_field()).chain(query.knn.as_ref().map(|knn| knn.field)).max(),
+        )?;
         if context.index.strategy() == Strategy::Fixed {
             return Ok(Selection::Listed(fixed::select(context, query, keys.as_ref())?.into_iter()));
         }

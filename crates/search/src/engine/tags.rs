@@ -18,7 +18,8 @@ pub fn tag_values(index: &mut dyn Index, schema: &Schema, field: &[u8]) -> Resul
     if !matches!(schema.fields[field].kind, FieldKind::Tag { .. }) {
         return Err(Error::invalid("Not a tag field"));
     }
-    let context = &mut Context::open(index, schema)?;
+    let context = &mut Context::new(index, schema);
+    context.correct(Some(field))?;
     let prefix = list::terms(field);
     let mut tags = BTreeSet::new();
     let mut add = |context: &mut Context, tag: Option<&[u8]>| {

@@ -8,7 +8,8 @@ use std::ops::{Range, RangeInclusive};
 
 use bytes::Bytes;
 use pontoon_search::{
-    Content, Corrections, Error, Index, KeyType, ListEntry, Matches, Row, Schema, Statistics, Strategy,
+    Content, Corrections, Error, FieldId, Index, KeyType, ListEntry, Matches, Row, Schema, Statistics,
+    Strategy,
 };
 
 use crate::{
@@ -145,8 +146,8 @@ impl Index for View<'_, '_, '_> {
         Ok(self.index.statistics())
     }
 
-    fn corrections(&mut self) -> Result<Corrections, Error> {
-        self.attempt(|call, index| index.corrections(call))
+    fn corrections(&mut self, last_field: Option<FieldId>) -> Result<Corrections, Error> {
+        self.attempt(|call, index| index.corrections(call, last_field))
     }
 
     fn count(&mut self, list: &[u8], orders: RangeInclusive<u64>) -> Result<u64, Error> {

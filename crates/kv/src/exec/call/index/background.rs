@@ -17,7 +17,8 @@ use crate::{
     Call, Failure, Limits, StoreError,
     data::{
         index::{
-            ChangeKind, DUE_LIST, Definition, DocumentRecord, IndexId, REMOVED, STATE, Status, chunks_of,
+            ChangeKind, DOCUMENT, DUE_LIST, Definition, DocumentRecord, IndexId, REMOVED, STATE, Status,
+            chunks_of,
         },
         overlay::Overlay,
         reaper::{self, Orphan},
@@ -191,6 +192,17 @@ impl StoredIndex {
         self.state.is_backfilling() && !call.log().indexes.is_paused
     }
 
+    /// Whether the backfill visits all keys, because the index may not know all of its documents.
+    fn backfills_database(&self) -> bool {
+        self.state.complete_fields == 0 || self.definition.schema.skip_initial_scan
+    }
+
+    /// The number of keys that the whole backfill visits, in a database with this many.
+    pub(super) fn backfill_keys(&self, database_keys: u64) -> u64 {
+        let totals = self.state.totals;
+        if self.backfills_database() { database_keys } else { totals.documents + totals.failures }
+    }
+
     fn first_due(&self, call: &mut Call) -> Result<Option<ListEntry>, Failure> {
         Ok(self.postings(call, DUE_LIST, (0, 0), 1)?.pop())
     }
@@ -214,7 +226,7 @@ impl StoredIndex {
         Ok(true)
     }
 
-    /// Visits the next few keys of the database, and returns whether there is weight left.
+    /// Visits the next few keys, and returns whether there is weight left.
     fn backfill(&mut self, call: &mut Call, weight_end: u64) -> Result<bool, Failure> {
         let from = mem::take(&mut self.state.backfill);
         for (store_key, record) in self.next_heads(call, &from)? {
@@ -230,11 +242,28 @@ impl StoredIndex {
         Ok(may_continue(call, weight_end))
     }
 
-    /// Returns the next few head records of the index's database, from a store key on.
+    /// Returns the next few head records that the backfill must visit, from a store key on.
     pub(super) fn next_heads(&self, call: &mut Call, from: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Failure> {
         let [start, end] =
             [ScanPosition(0), ScanPosition::END].map(|at| position_key(self.definition.database, at));
-        scan_some(call, from.max(&start), &end)
+        let from = from.max(&start);
+        if self.backfills_database() {
+            return scan_some(call, from, &end);
+        }
+        let (database, mut heads, mut bytes) = (&start[..2], Vec::new(), 0);
+        let from = self.id().key(DOCUMENT, from.strip_prefix(database).ok_or_else(inconsistent)?);
+        for (key, _) in scan_some(call, &from, &self.id().key(DOCUMENT + 1, b""))? {
+            let (.., name) = IndexId::parse_key(&key).ok_or_else(inconsistent)?;
+            let store_key = Bytes::from([database, name].concat());
+            let head = call.reader().get(&store_key)?.ok_or_else(inconsistent)?;
+            call.spend(RECORD_STEPS + head.len() as u64 / STEP_WEIGHT)?;
+            bytes += head.len();
+            heads.push((store_key, head));
+            if bytes >= SCANNED_BYTES_MAX {
+                break;
+            }
+        }
+        Ok(heads)
     }
 
     /// If a head record is a document that the current schema hasn't analyzed, returns its key and

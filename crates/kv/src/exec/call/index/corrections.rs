@@ -1,7 +1,7 @@
 //! Keeps queries exact while background work is pending, by hiding outdated rows and analyzing
 //! their documents on the fly.
 
-use pontoon_search::{Analyzed, Corrections, Unindexed, printable};
+use pontoon_search::{Analyzed, Corrections, FieldId, Unindexed, printable};
 
 use super::{SCAN_STEPS, StoredIndex, inconsistent, successor};
 use crate::{
@@ -22,13 +22,17 @@ struct Collector<'i> {
 }
 
 impl StoredIndex {
-    /// Returns the differences between the index and its documents. Fails with `LOADING` if there
-    /// are too many.
-    pub(crate) fn corrections(&self, call: &mut Call) -> Result<Corrections, Failure> {
+    /// Returns the differences between the index and its documents, for a query that uses no field
+    /// after `last_field`. Fails with `LOADING` if there are too many.
+    pub(crate) fn corrections(
+        &self,
+        call: &mut Call,
+        last_field: Option<FieldId>,
+    ) -> Result<Corrections, Failure> {
         self.check_intact()?;
         let mut collector = Collector { index: self, corrections: Corrections::default(), analyzed_bytes: 0 };
         collector.add_due(call)?;
-        if self.state.is_backfilling() {
+        if self.state.is_backfilling() && last_field.unwrap_or(0) as u64 >= self.state.complete_fields {
             collector.add_unvisited(call)?;
         }
         Ok(collector.corrections)
@@ -68,7 +72,8 @@ impl Collector<'_> {
 
     fn add_unvisited(&mut self, call: &mut Call) -> Result<(), Failure> {
         let (index, now_ms) = (self.index, call.expired_until().0);
-        if call.counts(index.definition.database)?.keys > index.state.visited + UNVISITED_KEYS_MAX {
+        let keys = index.backfill_keys(call.counts(index.definition.database)?.keys);
+        if keys > index.state.visited + UNVISITED_KEYS_MAX {
             return self.give_up(call);
         }
         call.spend(SCAN_STEPS)?;

@@ -67,6 +67,9 @@ impl StoredIndex {
         self.check_intact()?;
         let Definition { id, database, name, aliases, .. } = (*self.definition).clone();
         define(call, Definition { aliases, ..Definition::new(id, database, name, schema)? })?;
+        if !self.state.is_backfilling() {
+            self.state.complete_fields = self.definition.schema.fields.len() as u64;
+        }
         self.begin_backfill(call)?;
         self.save_state(call)
     }

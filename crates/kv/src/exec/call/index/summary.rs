@@ -102,7 +102,7 @@ impl StoredIndex {
             last_failure: last_failure.map(|LastFailure(key, reason)| (key, reason)),
             progress: state
                 .is_backfilling()
-                .then(|| (state.visited as f64 / counts.keys.max(1) as f64).min(0.99)),
+                .then(|| (state.visited as f64 / self.backfill_keys(counts.keys).max(1) as f64).min(0.99)),
             is_corrupt: state.is_corrupt,
         })
     }
