@@ -86,7 +86,7 @@ fn a_query_needs_read_access_to_every_key_of_every_prefix() {
 #[test]
 fn no_command_can_access_another_users_index() {
     let mut group = shop();
-    set_user(&mut group, "+@search %R~own:*");
+    set_user(&mut group, "+@search ~own:*");
     for line in ["FT.CREATE own PREFIX 1 own: SCHEMA g TAG", "FT.ALIASADD current own"] {
         assert_eq!(group.execute(as_anna(&group, command(line))), Reply::Ok);
     }
@@ -103,12 +103,33 @@ fn no_command_can_access_another_users_index() {
         "FT.ALIASUPDATE current own",
         "FT.ALIASDEL current",
         "FT.DROPINDEX shop",
-        "FT.DROPINDEX own DD",
-        "FT.DROP own",
     ] {
         assert_error(group.execute(as_anna(&group, command(line))), "NOPERM");
     }
     assert_eq!(group.execute(as_anna(&group, command("FT._LIST"))), Reply::Set(vec![value("own")]));
+}
+
+#[test]
+fn changing_an_index_needs_write_access_to_its_keys() {
+    for line in [
+        "FT.CREATE new PREFIX 1 b: SCHEMA g TAG",
+        "FT.ALTER shop SCHEMA ADD g AS n NUMERIC",
+        "FT.ALIASADD other shop",
+        "FT.ALIASUPDATE current own",
+        "FT.ALIASDEL current",
+        "FT.DROPINDEX shop",
+        "FT.DROPINDEX shop DD",
+        "FT.DROP shop KEEPDOCS",
+    ] {
+        let mut group = shop();
+        group.run("FT.ALIASADD current shop");
+        group.run("FT.CREATE own PREFIX 1 a: SCHEMA g TAG");
+        set_user(&mut group, "+@search %R~* ~a:*");
+        assert_error(group.execute(as_anna(&group, command(line))), "no permissions to write");
+        assert_error(group.execute(as_anna(&group, command(CREATE))), "Index already exists");
+        set_user(&mut group, "+@search ~a:* ~b:*");
+        assert_eq!(group.execute(as_anna(&group, command(line))), Reply::Ok);
+    }
 }
 
 #[test]

@@ -83,6 +83,8 @@ fn create(call: &mut Call) -> Result<Reply, Failure> {
     check_access(call, &schema, Access::READ)?;
     let name = &call.args()[0];
     check_unused(call, name)?;
+    // This comes second, because libraries create their index at each start, even in readers.
+    check_access(call, &schema, Access::WRITE)?;
     call.check_quota()?;
     StoredIndex::create(call, name, schema)?;
     Ok(Reply::Ok)
@@ -90,7 +92,7 @@ fn create(call: &mut Call) -> Result<Reply, Failure> {
 
 /// `FT.ALTER index SCHEMA ADD field...`
 fn alter(call: &mut Call) -> Result<Reply, Failure> {
-    let index = open(call, &call.args()[0])?.ok_or(UNKNOWN_INDEX)?;
+    let index = open_to_change(call, &call.args()[0])?.ok_or(UNKNOWN_INDEX)?;
     let schema = index.definition.schema.alter(schema_arguments(call)?).map_err(search_failure)?;
     call.check_quota()?;
     index.alter(call, schema)?;
@@ -106,7 +108,7 @@ fn schema_arguments<'a>(call: &mut Call<'a, '_>) -> Result<&'a [Bytes], Failure>
 
 /// `FT.DROPINDEX index [DD]`
 fn dropindex(call: &mut Call) -> Result<Reply, Failure> {
-    let index = open(call, &call.args()[0])?.ok_or(UNKNOWN_INDEX_CAPITALIZED)?;
+    let index = open_to_change(call, &call.args()[0])?.ok_or(UNKNOWN_INDEX_CAPITALIZED)?;
     if has_option(call, b"DD")? {
         drop_with_documents(call, index)?
     } else {
@@ -117,7 +119,7 @@ fn dropindex(call: &mut Call) -> Result<Reply, Failure> {
 
 /// `FT.DROP index [KEEPDOCS]`
 fn legacy_drop(call: &mut Call) -> Result<Reply, Failure> {
-    let index = open(call, &call.args()[0])?.ok_or(UNKNOWN_INDEX_CAPITALIZED)?;
+    let index = open_to_change(call, &call.args()[0])?.ok_or(UNKNOWN_INDEX_CAPITALIZED)?;
     if has_option(call, b"KEEPDOCS")? {
         index.remove(call)?
     } else {
@@ -137,7 +139,6 @@ fn has_option(call: &Call, option: &[u8]) -> Result<bool, CommandError> {
 }
 
 fn drop_with_documents(call: &mut Call, index: StoredIndex) -> Result<(), Failure> {
-    check_access(call, &index.definition.schema, Access::WRITE)?;
     let everything = ["*", "NOCONTENT", "LIMIT", "0", "9223372036854775807"].map(Bytes::from);
     let found = view::run(call, &index, |view, schema| pontoon_search::search(view, schema, &everything))?;
     call.hold(found.bytes() as usize)?;
@@ -155,7 +156,8 @@ fn drop_with_documents(call: &mut Call, index: StoredIndex) -> Result<(), Failur
 /// `FT.ALIASADD alias index`
 fn aliasadd(call: &mut Call) -> Result<Reply, Failure> {
     let (alias, name) = (&call.args()[0], &call.args()[1]);
-    let index = open(call, name)?.filter(|index| index.definition.name == name).ok_or(UNKNOWN_TARGET)?;
+    let index =
+        open_to_change(call, name)?.filter(|index| index.definition.name == name).ok_or(UNKNOWN_TARGET)?;
     check_unused(call, alias)?;
     index.add_alias(call, alias)?;
     Ok(Reply::Ok)
@@ -175,7 +177,7 @@ fn aliasdel(call: &mut Call) -> Result<Reply, Failure> {
 /// Removes the alias in the first argument, and returns whether it existed.
 fn remove_alias(call: &mut Call) -> Result<bool, Failure> {
     let alias = &call.args()[0];
-    match open(call, alias)? {
+    match open_to_change(call, alias)? {
         Some(index) if index.definition.name != alias => index.remove_alias(call, alias).map(|()| true),
         _ => Ok(false),
     }
@@ -230,6 +232,13 @@ fn answer(call: &mut Call, index: &StoredIndex, execute: QueryFunction) -> Resul
 fn open(call: &mut Call, name: &[u8]) -> Result<Option<StoredIndex>, Failure> {
     let Some(index) = StoredIndex::find(call, name)? else { return Ok(None) };
     check_access(call, &index.definition.schema, Access::READ)?;
+    Ok(Some(index))
+}
+
+/// Like [`open`], but also requires write access, because a change affects every user's queries.
+fn open_to_change(call: &mut Call, name: &[u8]) -> Result<Option<StoredIndex>, Failure> {
+    let Some(index) = open(call, name)? else { return Ok(None) };
+    check_access(call, &index.definition.schema, Access::WRITE)?;
     Ok(Some(index))
 }
 
