@@ -5,7 +5,8 @@ use bytes::Bytes;
 use super::{UNKNOWN_INDEX, open};
 use crate::{Call, Failure, Reply};
 
-/// Statistics of RediSearch's in-memory structures, which are nil rather than invented.
+/// Statistics of RediSearch's in-memory structures, which Pontoon doesn't have. They are zero,
+/// because typed clients reject nil, and leaving them out would move the later fields.
 const UNTRACKED: [&str; 13] = [
     "num_terms",
     "num_records",
@@ -21,6 +22,16 @@ const UNTRACKED: [&str; 13] = [
     "offsets_per_term_avg",
     "offset_bits_per_record_avg",
 ];
+const GC_STATS: [&str; 7] = [
+    "bytes_collected",
+    "total_ms_run",
+    "total_cycles",
+    "average_cycle_time_ms",
+    "last_run_time_ms",
+    "gc_numeric_trees_missed",
+    "gc_blocks_denied",
+];
+const CURSOR_STATS: [&str; 4] = ["global_idle", "global_total", "index_capacity", "index_total"];
 
 pub(super) fn info(call: &mut Call) -> Result<Reply, Failure> {
     let index = open(call, &call.args()[0])?.ok_or(UNKNOWN_INDEX)?;
@@ -38,13 +49,15 @@ pub(super) fn info(call: &mut Call) -> Result<Reply, Failure> {
         field("num_docs", Reply::length(summary.documents)),
         field("max_doc_id", Reply::length(summary.last_id)),
     ]);
-    fields.extend(UNTRACKED.map(|name| field(name, Reply::Nil)));
+    fields.extend(UNTRACKED.map(|name| {
+        if name.ends_with("_mb") || name.ends_with("_avg") { zero_double(name) } else { zero_integer(name) }
+    }));
     fields.extend([
         field("hash_indexing_failures", Reply::length(summary.failures)),
         field("indexing", Reply::Integer(summary.progress.is_some().into())),
         field("percent_indexed", Reply::Double(summary.progress.unwrap_or(1.0).into())),
-        field("gc_stats", Reply::Map(Vec::new())),
-        field("cursor_stats", Reply::Map(Vec::new())),
+        field("gc_stats", Reply::Map(GC_STATS.map(zero_double).into())),
+        field("cursor_stats", Reply::Map(CURSOR_STATS.map(zero_integer).into())),
     ]);
     fields.extend(stop_words);
     fields.extend([
@@ -62,4 +75,12 @@ pub(super) fn info(call: &mut Call) -> Result<Reply, Failure> {
 
 fn field(name: &'static str, value: Reply) -> (Reply, Reply) {
     (Reply::Status(name.into()), value)
+}
+
+fn zero_integer(name: &'static str) -> (Reply, Reply) {
+    field(name, Reply::Integer(0))
+}
+
+fn zero_double(name: &'static str) -> (Reply, Reply) {
+    field(name, Reply::Double(0.0.into()))
 }
