@@ -260,6 +260,20 @@ fn a_transaction_queries_its_own_writes() {
 }
 
 #[test]
+fn a_cursor_that_is_too_large_gets_advice_that_works() {
+    let mut group = shop();
+    group.run(r#"EVAL "for i = 1, 30 do redis.call('HSET', 'a:' .. i, 't', ('x'):rep(5000)) end" 0"#);
+    group.set_limits(Limits { value_bytes_max: 10_000, ..group.limits });
+    let context = group.machine.read_context().with_reply_memory(100_000);
+    let ask = |options| {
+        let query = command(&format!("FT.AGGREGATE shop * LOAD * {options}"));
+        read(group.machine.store(), &query, &context).unwrap().unwrap()
+    };
+    assert_error(ask("WITHCURSOR COUNT 5"), "page with LIMIT offset count");
+    assert_eq!(rows(ask("LIMIT 25 5")).len(), 1 + 5);
+}
+
+#[test]
 fn info_names_a_document_that_cannot_be_indexed() {
     let mut group = shop();
     group.run("FT.ALTER shop SCHEMA ADD n NUMERIC");

@@ -15,7 +15,7 @@ use pontoon_resp::ErrorCode;
 use pontoon_search::{Error, Index, Schema, printable};
 
 use crate::{
-    Call, ClusterMode, CommandError, Failure, FeatureLevel, Reply,
+    Call, ClusterMode, CommandError, Failure, FeatureLevel, Limit, Reply,
     exec::{
         acl::User,
         call::index::{StoredIndex, search_failure},
@@ -44,7 +44,7 @@ pub(crate) const SPECS: &[Spec] = &[
     command(376, "ft.info", 2, INSPECTS, info::info).summary("Returns the schema and the status of an index"),
     command(377, "ft.search", -3, QUERIES, |call| query(call, pontoon_search::search))
         .summary("Returns the documents that match a query"),
-    command(378, "ft.aggregate", -3, QUERIES, |call| query(call, pontoon_search::aggregate))
+    command(378, "ft.aggregate", -3, QUERIES, aggregate)
         .summary("Groups, transforms and sorts the documents that match a query"),
     command(379, "ft.tagvals", 3, QUERIES, tagvals).summary("Returns the distinct values of a TAG field"),
 ];
@@ -65,6 +65,11 @@ const ALIAS_EXISTS: CommandError = CommandError::new("Alias already exists");
 const NEEDS_PIN: CommandError = CommandError::new(
     "CROSSSLOT not executed: an index can't span shards, so cluster-mode strict allows it only in a pinned \
      database; select one, or run `pontoon pin` before the first split",
+);
+const TOO_MANY_ROWS: CommandError = CommandError::over(
+    Limit::ReplyBytes,
+    "ERR reply exceeds maximum allowed size, so the command was not executed; FT.AGGREGATE returns all rows \
+     at once, even with WITHCURSOR, so page with LIMIT offset count, narrow the query, or raise --memory-bytes",
 );
 
 /// Number of character comparisons with a user's patterns that cost as much as an element.
@@ -206,6 +211,15 @@ fn query(call: &mut Call, execute: QueryFunction) -> Result<Reply, Failure> {
     let name = &call.args()[0];
     let index = open(call, name)?.ok_or_else(|| no_such_index(name))?;
     answer(call, &index, execute)
+}
+
+fn aggregate(call: &mut Call) -> Result<Reply, Failure> {
+    query(call, pontoon_search::aggregate).map_err(|failure| match failure {
+        Failure::Command(error) if error.limit() == Some(Limit::ReplyBytes) && !call.is_in_log() => {
+            TOO_MANY_ROWS.into()
+        }
+        failure => failure,
+    })
 }
 
 /// RediSearch starts this error with the name, which must not pass for a code such as `MOVED`.
