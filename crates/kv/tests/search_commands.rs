@@ -212,8 +212,8 @@ fn a_full_database_refuses_another_index() {
     assert!(is_oom(&group.run("FT.CREATE i SCHEMA g TAG")));
     assert!(is_oom(&group.run("FT.ALTER shop SCHEMA ADD t TEXT")));
     assert_error(group.run(CREATE), "Index already exists");
-    assert_eq!(group.run("FT.DROPINDEX shop"), Reply::Ok);
-    assert_eq!(group.read("FT._LIST"), Reply::Set(Vec::new()));
+    assert_eq!(group.run("FT.DROPINDEX shop KEEPDOCS"), Reply::Ok);
+    assert_eq!([group.read("FT._LIST"), group.read("DBSIZE")], [Reply::Set(Vec::new()), Reply::Integer(2)]);
 }
 
 #[test]

@@ -111,10 +111,10 @@ fn schema_arguments<'a>(call: &mut Call<'a, '_>) -> Result<&'a [Bytes], Failure>
     Ok(arguments)
 }
 
-/// `FT.DROPINDEX index [DD]`
+/// `FT.DROPINDEX index [DD | KEEPDOCS]`
 fn dropindex(call: &mut Call) -> Result<Reply, Failure> {
     let index = open_to_change(call, &call.args()[0])?.ok_or(UNKNOWN_INDEX_CAPITALIZED)?;
-    if has_option(call, b"DD")? {
+    if has_option(call, b"KEEPDOCS") != Ok(true) && has_option(call, b"DD")? {
         drop_with_documents(call, index)?
     } else {
         index.remove(call)?
