@@ -1,13 +1,15 @@
 """Compares search CPU time and memory with RediSearch, and measures the overhead on unindexed keys."""
 
+import collections
 import contextlib
 import pathlib
 import re
 import signal
 import statistics
+import time
 
 import rates
-from cluster import PATIENT, Cluster, progress, run
+from cluster import PATIENT, ROOT, Cluster, progress, run
 from pages import NO_FIGURE, Missed, markdown
 from vectors import VECTOR_FIELD, knn, memory_bytes, pipelined, start, vector
 from workloads import Target
@@ -15,16 +17,22 @@ from workloads import Target
 DOCUMENTS = 100_000
 MATCHES = 20
 TURNS = 10
-# With this much memory, the vector cache holds 140,000 vectors.
 MEMORY = "2560MiB"
+# This gives the state store as much memory as it has in the Helm chart's 2 GiB.
+CHART_MEMORY = "768MiB"
+TENANT_DOCUMENTS = 200
 
 
 @contextlib.contextmanager
-def systems(options, schema):
+def systems(options, schema, memory=MEMORY):
     """Runs new servers with an empty index. Yields Pontoon's cluster, and the targets by name."""
     with contextlib.ExitStack() as stack:
-        cluster = stack.enter_context(Cluster(options.pontoon, options.port, "--memory-bytes", MEMORY, *PATIENT))
+        cluster = stack.enter_context(Cluster(options.pontoon, options.port, "--memory-bytes", memory, *PATIENT))
         targets = {"Pontoon": started(cluster)}
+        if options.baseline:
+            name, binary = options.baseline
+            port = options.port + 2 * rates.PORTS_PER_SYSTEM
+            targets[name] = started(stack.enter_context(Cluster(binary, port, "--memory-bytes", memory, *PATIENT)))
         if options.redis_search:
             # Timeouts would give partial results, and log rewrites would add to the CPU time.
             flags = ["--loadmodule", options.redis_search, "TIMEOUT", 0, "--auto-aof-rewrite-percentage", 0]
@@ -71,6 +79,63 @@ def tags(options, count):
         yield "sorted tag query, µs", cpu_us(targets, count // 5, query, is_right, in_flight=16), 1
 
 
+def text(options, count):
+    files = [options.corpus] if options.corpus else sorted((ROOT / "docs").rglob("*.md"))
+    lines = [line for file in files for line in file.read_text(errors="replace").splitlines() if line.strip()]
+    bodies = [lines[n % len(lines)] for n in range(count)]
+    # No stop word has six letters.
+    frequencies = collections.Counter(word for body in bodies for word in re.findall(r"\b[a-z]{6,}\b", body.lower()))
+    common = [word for word, _ in frequencies.most_common(30)]
+    typo = common[-1][:-2] + common[-1][-1]
+    tenants = max(1, count // TENANT_DOCUMENTS)
+    fields = lambda n: ["body", bodies[n], "tenant", f"t{n % tenants}", "kind", f"Kind{n % 22}", "time", n * 7919 % count]
+    queries = [
+        ("a common word, ranked", ["FT.SEARCH", common[0]], 1.5),
+        ("eight words joined by OR, ranked", ["FT.SEARCH", "|".join(common[:8])], 2),
+        ("the newest ten", ["FT.SEARCH", "*", "SORTBY", "time", "DESC"], 0.25),
+        ("counts by tag", ["FT.AGGREGATE", "*", "GROUPBY", 1, "@kind", "REDUCE", "COUNT", 0], 1.5),
+        ("a fuzzy word", ["FT.SEARCH", f"%{typo}%"], 5),
+        ("a fuzzy word within a tenant", ["FT.SEARCH", f"@tenant:{{t0}} %{typo}%"], 5),
+    ]
+    with systems(options, "body TEXT tenant TAG kind TAG SORTABLE time NUMERIC SORTABLE", CHART_MEMORY) as (_, targets):
+        yield "`HSET` of text, µs", store(targets, count, fields), None
+        slowest = 0
+        for title, (verb, *arguments), target in queries:
+            query, began = [verb, "index", *arguments], time.monotonic()
+            reply = targets["Pontoon"].connect().call(*query)
+            slowest = max(slowest, time.monotonic() - began)
+            check_baseline(options, targets, query)
+            # RediSearch splits and stems a few words differently.
+            is_right = lambda _, other, total=int(reply[0]): abs(int(other[0]) - total) <= 5 + total / 2
+            figures = cpu_us(targets, 3 * TURNS, lambda _, query=query: query, is_right, in_flight=1)
+            progress(f"  {query}: {int(reply[0]):,} results")
+            yield f"{title}, µs", figures, target
+        yield "the slowest first run of these queries, elapsed ms", {"Pontoon": 1000 * slowest}, None
+
+
+def check_baseline(options, targets, query):
+    """Checks that another build of Pontoon gives exactly the same reply."""
+    if options.baseline:
+        own, other = (targets[name].connect().call(*query) for name in ("Pontoon", options.reference))
+        assert own == other, f"{query[:3]} gets {own} instead of {other}"
+
+
+def cosine(options, count):
+    yield nearest(options, count // 5, 384)
+    yield nearest(options, count * 9 // 20 // TURNS * TURNS, 1536)
+
+
+def nearest(options, count, dimensions):
+    query = lambda n: knn("index", n, dimensions=dimensions)
+    is_right = lambda n, reply: reply[:2] == [b"10", b"doc:%d" % n]
+    field = f"embedding VECTOR FLAT 6 TYPE FLOAT32 DIM {dimensions} DISTANCE_METRIC COSINE"
+    with systems(options, field, CHART_MEMORY) as (_, targets):
+        store(targets, count, lambda n: ["embedding", vector(n, dimensions)])
+        check_baseline(options, targets, query(count))
+        figures = cpu_us(targets, min(count, 3 * TURNS), query, is_right, in_flight=1)
+        return f"KNN of {count:,} vectors with {dimensions:,} dimensions, µs", figures, None
+
+
 def vectors(options, count):
     is_right = lambda n, reply: reply[:2] == [b"10", b"doc:%d" % n]
     with systems(options, VECTOR_FIELD) as (cluster, targets):
@@ -101,13 +166,16 @@ def unindexed(options, _):
 
 def table(options):
     count, rows, is_missed = max(100, round(int(DOCUMENTS * options.scale), -2)), [], False
-    for part in (tags, vectors, unindexed):
+    for part in (tags, text, cosine, vectors, unindexed):
         if not re.search(options.only, part.__name__):
             continue
         for title, figures, target in part(options, count):
             progress(f"  {title}: {figures}")
             own = figures.pop("Pontoon", None)
             row = {"": title, "Pontoon": f"{own:,.0f}" if own else NO_FIGURE, "compared with": "", "ratio": ""}
+            if options.baseline:
+                old = figures.pop(options.reference, None)
+                row[f"{options.reference} (ratio)"] = f"{old:,.0f} ({own / old:.3f})" if old else ""
             for name, other in figures.items():
                 row |= {"compared with": f"{name}: {other:,.0f}", "ratio": f"{own / other:.3f}"}
                 is_missed |= bool(target) and own > target * other

@@ -13,16 +13,16 @@ VECTOR_FIELD = f"embedding VECTOR FLAT 6 TYPE FLOAT32 DIM {DIMENSIONS} DISTANCE_
 EXPONENTS = bytes(byte & 0x81 | 0x3E for byte in range(256))
 
 
-def vector(seed):
-    floats = bytearray(random.Random(seed).randbytes(VECTOR_BYTES))
+def vector(seed, dimensions=DIMENSIONS):
+    floats = bytearray(random.Random(seed).randbytes(4 * dimensions))
     floats[3::4] = floats[3::4].translate(EXPONENTS)
     return bytes(floats)
 
 
-def knn(index, target, among="*"):
+def knn(index, target, among="*", dimensions=DIMENSIONS):
     """Returns the query for the keys of the ten vectors that are nearest to `vector(target)`."""
     query = f"{among}=>[KNN 10 @embedding $target AS distance]"
-    return ["FT.SEARCH", index, query, "NOCONTENT", "SORTBY", "distance", "PARAMS", 2, "target", vector(target), "DIALECT", 2]
+    return ["FT.SEARCH", index, query, "NOCONTENT", "SORTBY", "distance", "PARAMS", 2, "target", vector(target, dimensions), "DIALECT", 2]
 
 
 def pipelined(connection, commands, in_flight=500):
