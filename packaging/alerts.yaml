@@ -170,6 +170,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "the TLS certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+      - alert: PontoonClientCertificateExpires
+        expr: min by (job, client) (pontoon_client_certificate_expiry_timestamp_seconds) - time() < 14 * 24 * 3600
+        labels: { severity: warning }
+        annotations:
+          summary: "the TLS certificate of the client at {{ $labels.client }} expires in {{ $value | humanizeDuration }}"
       - alert: PontoonClockWrong
         expr: abs(pontoon_cluster_clock_ahead_seconds) > 10
         for: 5m

@@ -120,6 +120,8 @@ pub enum Cause {
     SmallDisk,
     /// The server's client-facing TLS certificate expires soon.
     ExpiringCertificate,
+    /// The TLS certificate of a proxy, an archiver or another client expires soon.
+    ExpiringClientCertificate,
     /// The server's TLS certificate doesn't cover the address that it advertises to clients.
     CertificateMismatch,
     /// The server has become the leader.

@@ -1,13 +1,15 @@
 //! A TCP connection to a server.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{convert::Infallible, future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes, BytesMut};
 use pontoon_resp::{ErrorCode, Reply, ReplyLimits, ReplyParser, encode_request};
+use rustls::ClientConfig;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     sync::mpsc,
+    time::{sleep, timeout},
 };
 use tracing::debug;
 
@@ -22,6 +24,9 @@ const READ_BYTES: usize = 64 << 10;
 /// Maximum nesting of a reply. Servers allow a script 120 levels, and a transaction adds one.
 const DEPTH_MAX: usize = 128;
 
+/// Interval at which an open connection looks for a renewed certificate.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Connects, then sends packets and receives replies until the connection ends.
 pub(crate) async fn run(
     options: Arc<ClerkOptions>,
@@ -31,6 +36,7 @@ pub(crate) async fn run(
     events: mpsc::Sender<Vec<Input>>,
 ) {
     let events = Events { connection, events };
+    let tls = options.credentials.as_ref().and_then(|source| source.tls());
     let reason = match open(&options, &server).await {
         Err(error) => error,
         Ok((address, mut reader, mut writer)) => match authenticate(&options, &mut reader, &mut writer).await
@@ -45,12 +51,39 @@ pub(crate) async fn run(
                 tokio::select! {
                     error = write(packets, &mut writer, &events) => error,
                     error = read(&mut reader, &events) => error,
+                    never = present_renewals(&options, &server, tls) => match never {},
                 }
             }
         },
     };
     debug!(server, %reason, "connection ended");
     events.send(vec![Input::Lost(connection, reason.to_string())]).await;
+}
+
+/// Performs an extra handshake after each change to the TLS configuration. A connection may stay
+/// open for months, during which the server would keep warning about the previous certificate.
+async fn present_renewals(
+    options: &ClerkOptions,
+    server: &str,
+    first: Option<Arc<ClientConfig>>,
+) -> Infallible {
+    let Some(mut presented) = first else { return pending().await };
+    loop {
+        sleep(RENEWAL_INTERVAL).await;
+        let Some(renewed) = options.current_tls().filter(|tls| !Arc::ptr_eq(tls, &presented)) else {
+            continue;
+        };
+        let handshake = async {
+            let (_, mut reader, mut writer) = open(options, server).await?;
+            writer.shutdown().await?;
+            // Closing the socket now could reset the connection before the server has finished.
+            drop(reader.receive().await);
+            io::Result::Ok(())
+        };
+        if let Ok(Ok(())) = timeout(options.silence_max, Box::pin(handshake)).await {
+            presented = renewed;
+        }
+    }
 }
 
 struct Events {
@@ -93,7 +126,7 @@ async fn authenticate(
     reader: &mut Reader,
     writer: &mut Writer,
 ) -> io::Result<Result<(), String>> {
-    let Some(password) = &options.password else { return Ok(Ok(())) };
+    let Some(password) = &options.current_password() else { return Ok(Ok(())) };
     let mut request = BytesMut::new();
     let words: Vec<&str> = ["AUTH"].into_iter().chain(options.user.as_deref()).chain([&**password]).collect();
     encode_request(&words, &mut request);

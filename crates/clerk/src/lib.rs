@@ -77,6 +77,6 @@ pub mod transport;
 pub use bytes::Bytes;
 pub use clerk::Clerk;
 pub use error::ClerkError;
-pub use options::{ClerkOptions, OptionsError};
+pub use options::{ClerkOptions, CredentialSource, OptionsError};
 pub use pontoon_resp::Reply;
 pub use rustls;

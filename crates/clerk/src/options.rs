@@ -1,6 +1,6 @@
 //! Clerk configuration.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use pontoon_resp::Address;
 use rustls::ClientConfig;
@@ -38,6 +38,9 @@ pub struct ClerkOptions {
     /// # }
     /// ```
     pub tls: Option<Arc<ClientConfig>>,
+    /// Supplies the password and the TLS configuration for each new connection, in place of
+    /// `password` and `tls`, so that you can renew them while the Clerk is running.
+    pub credentials: Option<Arc<dyn CredentialSource>>,
     /// The per-call timeout. A refused write fails earlier, as not executed, if there is no time
     /// left for another attempt. If the cluster runs long writes, such as scripts that move a lot
     /// of data, allow for the longest write plus 5 s, or its outcome will be reported as unknown.
@@ -69,6 +72,16 @@ pub struct ClerkOptions {
     pub reply_bytes_max: usize,
 }
 
+/// A source of renewable credentials. Its methods run on the async runtime, and must not block.
+pub trait CredentialSource: fmt::Debug + Send + Sync {
+    /// Returns the current password, or `None` to skip authentication.
+    fn password(&self) -> Option<String>;
+
+    /// Returns the current TLS configuration, or `None` to connect without TLS. Return the same
+    /// `Arc` until the configuration changes, because each change causes a handshake.
+    fn tls(&self) -> Option<Arc<ClientConfig>>;
+}
+
 /// Why [`Clerk::connect`](crate::Clerk::connect) rejected its options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
@@ -93,6 +106,7 @@ impl ClerkOptions {
             user: None,
             password: None,
             tls: None,
+            credentials: None,
             deadline: Duration::from_secs(10),
             inflight_max: 256,
             session_ttl: Duration::from_secs(60),
@@ -103,6 +117,15 @@ impl ClerkOptions {
             backoff_max: Duration::from_millis(500),
             reply_bytes_max: 1 << 30,
         }
+    }
+
+    /// Returns the password that a new connection would send.
+    pub fn current_password(&self) -> Option<String> {
+        self.credentials.as_ref().map_or_else(|| self.password.clone(), |source| source.password())
+    }
+
+    pub(crate) fn current_tls(&self) -> Option<Arc<ClientConfig>> {
+        self.credentials.as_ref().map_or_else(|| self.tls.clone(), |source| source.tls())
     }
 
     /// Limits all times to a year. Longer times make no difference, and could overflow the clock.

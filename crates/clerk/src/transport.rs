@@ -116,12 +116,12 @@ impl Transport {
 pub async fn open(options: &ClerkOptions, name: &str, socket: TcpStream) -> io::Result<(Reader, Writer)> {
     // Drivers batch requests themselves. Nagle's algorithm would only delay them.
     socket.set_nodelay(true)?;
-    let Some(config) = &options.tls else {
+    let Some(config) = options.current_tls() else {
         let (reader, writer) = socket.into_split();
         return Ok((Box::new(reader), Box::new(writer)));
     };
     let host = Address::parse(name).map_or(name, |address| address.host);
     let host = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
-    let (reader, writer) = tokio::io::split(TlsConnector::from(config.clone()).connect(host, socket).await?);
+    let (reader, writer) = tokio::io::split(TlsConnector::from(config).connect(host, socket).await?);
     Ok((Box::new(reader), Box::new(writer)))
 }

@@ -1,9 +1,14 @@
 //! Passwords and secrets. They come from files or the environment, because the process list shows
 //! flags to all users of the machine.
 
-use std::{fs::File, io::Read, path::Path};
+use std::{
+    fs::File,
+    io::Read,
+    path::{Path, PathBuf},
+};
 
 use clap::Args;
+use pontoon_net::Reloaded;
 use pontoon_resp::ErrorCode;
 
 /// Maximum length of a secret or password. The limit guards against reading the wrong file, such as
@@ -11,18 +16,18 @@ use pontoon_resp::ErrorCode;
 pub const SECRET_BYTES_MAX: usize = 1024;
 
 /// User and password that a client sends with `AUTH`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Login {
     /// The user name, or `None` for the `default` user.
     pub user: Option<String>,
     /// The password in plain text.
-    pub password: String,
+    pub password: Reloaded<String>,
 }
 
 impl Login {
     /// Returns the `AUTH` command for these credentials.
-    pub fn request(&self) -> Vec<&str> {
-        ["AUTH"].into_iter().chain(self.user.as_deref()).chain([&*self.password]).collect()
+    pub fn request(&self) -> Vec<String> {
+        ["AUTH".to_string()].into_iter().chain(self.user.clone()).chain([self.password.get()]).collect()
     }
 }
 
@@ -31,15 +36,15 @@ impl Login {
 pub struct PasswordArgs {
     /// File containing the password. Alternatively, put the password itself in `PONTOON_PASSWORD`
     #[arg(long = "password-file", value_name = "FILE", env = "PONTOON_PASSWORD_FILE", value_parser = read_argument)]
-    of_file: Option<String>,
+    of_file: Option<Reloaded<String>>,
     #[arg(skip = from_environment("PONTOON_PASSWORD"))]
     of_environment: Option<String>,
 }
 
 impl PasswordArgs {
     /// Returns the password from `--password-file`, falling back to `PONTOON_PASSWORD`.
-    pub fn password(&self) -> Option<String> {
-        self.of_file.clone().or_else(|| self.of_environment.clone())
+    pub fn password(&self) -> Option<Reloaded<String>> {
+        self.of_file.clone().or_else(|| self.of_environment.clone().map(Reloaded::from))
     }
 }
 
@@ -48,13 +53,14 @@ pub fn from_environment(variable: &str) -> Option<String> {
     std::env::var(variable).ok()
 }
 
-/// A clap value parser that [reads](read) a password file.
+/// A clap value parser that [reads](read) a password file, and follows its changes.
 ///
 /// # Errors
 ///
 /// Returns an error if the file is unreadable or isn't valid UTF-8.
-pub fn read_argument(path: &str) -> Result<String, String> {
-    read(path.as_ref())
+pub fn read_argument(path: &str) -> Result<Reloaded<String>, String> {
+    let path = PathBuf::from(path);
+    Reloaded::follow("password", vec![path.clone()], move || read(&path))
 }
 
 /// Reads a password or secret from a file, ignoring trailing newlines.

@@ -8,8 +8,8 @@ use std::{
     net::TcpStream,
 };
 
+use pontoon_net::tls;
 use pontoon_resp::Reply;
-use pontoon_wire::tls;
 use serde_json::{Value as Json, json};
 
 use crate::support::{Cluster, Connection, eventually, write_certificate};

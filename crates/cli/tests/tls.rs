@@ -2,9 +2,11 @@
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path};
 
+use nix::sys::signal::Signal;
+use pontoon_resp::Reply;
 use tempfile::TempDir;
 
-use crate::support::{Cluster, Ended, pontoon, wait_until, write_certificate};
+use crate::support::{Cluster, Ended, http_get, pontoon, proxy::Proxy, wait_until, write_certificate};
 
 #[test]
 fn client_commands_use_tls() {
@@ -112,6 +114,51 @@ fn an_invalid_certificate_name_creates_no_file() {
         cert(directory.path(), &["db1", name]).expect(1, &["invalid value"]);
     }
     assert_eq!(directory.path().read_dir().unwrap().count(), 0);
+}
+
+#[test]
+fn a_proxy_follows_its_certificate_ca_and_password_files() {
+    let mut cluster = Cluster::stopped(1, 1, &[]);
+    let directory = cluster.path("");
+    let file = |name: &str| directory.join(name).display().to_string();
+    let [ca, certificate, key, own, own_key, password] =
+        ["ca.pem", "127.0.0.1.pem", "127.0.0.1.key", "app.pem", "app.key", "password"].map(file);
+    cert(&directory, &["127.0.0.1"]).expect(0, &[]);
+    cert(&directory, &["app", "--days", "3"]).expect(0, &[]);
+    let flags = ["--tls-cert-file", &certificate, "--tls-key-file", &key, "--tls-ca-cert-file", &ca];
+    let run = |cluster: &Cluster, line: &str| {
+        let (command, rest) = line.split_once(' ').unwrap();
+        let mut tool = pontoon(&[command, "--servers", &cluster.address(1)]);
+        Ended::of(tool.args(flags).args(rest.split(' ')))
+    };
+    cluster.set_flags(&flags);
+    cluster.spawn(1, &[]);
+    run(&cluster, "wait --timeout 1m").expect(0, &[]);
+    run(&cluster, "each ACL SETUSER proxy on >first +@all").expect(0, &[]);
+    fs::write(&password, "first").unwrap();
+    let tls = ["--tls-cert-file", &own, "--tls-key-file", &own_key, "--tls-ca-cert-file", &ca];
+    let mut proxy =
+        Proxy::start(&cluster, &[&tls[..], &["--user", "proxy", "--password-file", &password]].concat());
+    assert_eq!(proxy.connect().ask("INCR counter"), Reply::Integer(1));
+
+    let warns = || run(&cluster, "doctor --json").stdout.contains("expiring-client-certificate");
+    wait_until("the doctor warns", warns);
+    let (_, metrics) = http_get(cluster.admin_port(1), "/metrics");
+    assert!(metrics.contains("client_certificate_expiry_timestamp_seconds{client=\"127.0.0.1\"}"));
+    cert(&directory, &["app"]).expect(0, &[]);
+    wait_until("a renewal ends the warning, although the connections stay open", || !warns());
+
+    run(&cluster, "each ACL SETUSER proxy resetpass >second").expect(0, &[]);
+    cluster.kill(1);
+    for name in ["ca.pem", "ca.key"] {
+        fs::remove_file(file(name)).unwrap();
+    }
+    cert(&directory, &["127.0.0.1", "app"]).expect(0, &[]);
+    fs::write(&password, "second").unwrap();
+    cluster.spawn(1, &[]);
+    assert_eq!(proxy.connect().ask("INCR counter"), Reply::Integer(2));
+    proxy.process.signal(Signal::SIGTERM);
+    assert!(proxy.stop().success(), "the reloading threads leave signals alone");
 }
 
 fn cert(directory: &Path, subjects: &[&str]) -> Ended {

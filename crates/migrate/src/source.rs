@@ -10,13 +10,16 @@ use percent_encoding::percent_decode_str;
 use pontoon_cli_support::{
     login::Login,
     remote::{
-        access::{Access, read},
+        access::Access,
         connection::{Connection, ConnectionError, Remote},
     },
     terminal::failure::Failure,
 };
+use pontoon_net::{
+    Reloaded,
+    tls::{self, PemFile, Trust},
+};
 use pontoon_resp::{Address, ErrorCode, Reply};
-use pontoon_wire::tls;
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::args::SourceArgs;
@@ -67,7 +70,10 @@ impl Source {
         };
         let user = decode(user)?.or_else(|| args.source_user.clone());
         // A user with the rule `nopass` accepts any password.
-        let password = decode(password)?.or_else(|| args.password()).or(user.as_ref().map(|_| String::new()));
+        let password = decode(password)?
+            .map(Reloaded::from)
+            .or_else(|| args.password())
+            .or(user.as_ref().map(|_| String::new().into()));
         if !has_tls && (args.source_ca_cert_file.is_some() || args.source_cert_file.is_some()) {
             return Err(Failure::new("certificates require TLS: use a rediss:// source URL"));
         }
@@ -118,28 +124,26 @@ impl fmt::Debug for Source {
     }
 }
 
-fn tls_config(args: &SourceArgs) -> Result<Arc<ClientConfig>, Failure> {
-    let own = match (&args.source_cert_file, &args.source_key_file) {
-        (Some(certificate), Some(key)) => Some((
-            read("--source-cert-file", certificate, tls::certificates)?,
-            read("--source-key-file", key, tls::private_key)?,
-        )),
-        _ => None,
+fn tls_config(args: &SourceArgs) -> Result<Reloaded<Arc<ClientConfig>>, Failure> {
+    let own = args.source_cert_file.as_ref().zip(args.source_key_file.as_ref()).map(|(certificate, key)| {
+        [PemFile::new("--source-cert-file", certificate), PemFile::new("--source-key-file", key)]
+    });
+    let trust = match &args.source_ca_cert_file {
+        Some(file) => Trust::File(PemFile::new("--source-ca-cert-file", file)),
+        None => Trust::Roots(system_roots()?),
     };
-    let roots = match &args.source_ca_cert_file {
-        Some(file) => read("--source-ca-cert-file", file, tls::trust_store)?,
-        None => {
-            let mut roots = RootCertStore::empty();
-            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-            roots
-        }
-    };
+    tls::follow_client_files(trust, own).map_err(Failure::new)
+}
+
+fn system_roots() -> Result<RootCertStore, Failure> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
         return Err(Failure::new(
             "no trusted CA certificates found on this machine: set --source-ca-cert-file",
         ));
     }
-    tls::client_config(roots, own).map_err(Failure::new)
+    Ok(roots)
 }
 
 #[cfg(test)]
@@ -158,7 +162,11 @@ mod tests {
         ] {
             let source = Source::new(url, &SourceArgs::default()).unwrap();
             assert_eq!(source.to_string(), address);
-            assert_eq!(source.access.login.as_ref().map(Login::request), login, "{url}");
+            assert_eq!(
+                source.access.login.as_ref().map(Login::request).unwrap_or_default(),
+                login.unwrap_or_default(),
+                "{url}"
+            );
         }
     }
 

@@ -1,15 +1,19 @@
 //! Networking code shared by servers and proxies.
 //!
 //! The crate protects listening ports against [`unauthenticated`] and vanished clients, and
-//! multiplexes a proxy's links as [`Stream`]s over one [`Transport`] per server.
+//! multiplexes a proxy's links as [`Stream`]s over one [`Transport`] per server. It also sets up
+//! [`tls`], and keeps certificates and passwords current ([`Reloaded`]).
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
 pub mod multiplexer;
+mod reload;
 mod socket;
+pub mod tls;
 mod transport;
 pub mod unauthenticated;
 
+pub use reload::Reloaded;
 pub use socket::set_client_options;
 pub use transport::{Stream, Streams, Transport};

@@ -98,7 +98,7 @@ impl Router {
         Router {
             name: "proxy".to_string(),
             secret: format!("{secret:x}"),
-            has_password: options.password.is_some(),
+            has_password: options.current_password().is_some(),
             logins: Logins::default(),
             lowest: Shard::new(options, request_timeout, seed),
             others: BTreeMap::new(),

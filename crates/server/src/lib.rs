@@ -37,6 +37,7 @@ mod admin;
 
 mod server;
 
+pub use pontoon_net::tls::TlsFiles;
 pub use server::{Server, StartError};
-pub use settings::{ClusterSettings, GROUP, Settings, TlsFiles};
+pub use settings::{ClusterSettings, GROUP, Settings};
 pub use stats::status::{IndexStatus, Status};

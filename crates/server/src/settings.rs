@@ -11,6 +11,7 @@ use std::{
 };
 
 use pontoon_kv::{Addresses, DirectoryId, GroupId, Index, Limits, MemberPurpose, NodeId, Setting};
+use pontoon_net::tls::TlsFiles;
 use pontoon_replica::Config;
 use pontoon_resp::{Address, cluster::ShardId};
 use pontoon_storage::{DataDirectory, DirectoryError, Owner};
@@ -43,17 +44,6 @@ pub struct ClusterSettings {
     pub secret: String,
     /// Additional secrets that are accepted during secret rotation.
     pub other_secrets: Vec<String>,
-}
-
-/// Paths of the PEM files for client TLS.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsFiles {
-    /// The certificate chain: the server's certificate, then the intermediate certificates.
-    pub certificate: PathBuf,
-    /// The private key for the server's certificate.
-    pub key: PathBuf,
-    /// CA certificates for verifying clients (mTLS). With `None`, clients need no certificate.
-    pub client_ca: Option<PathBuf>,
 }
 
 impl ClusterSettings {

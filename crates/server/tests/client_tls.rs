@@ -2,11 +2,11 @@
 
 use std::{fs, time::Duration};
 
+use pontoon_net::tls;
 use pontoon_server::{
     Settings, TlsFiles,
     client::{BindError, Listener},
 };
-use pontoon_wire::tls;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use tempfile::TempDir;
 use tokio::{
@@ -37,12 +37,13 @@ async fn a_changed_certificate_needs_no_restart() {
     let mut old = authority.connect(&server, None).await.expect("the certificate is valid");
     let first = certificate_of(&old);
     fs::write(directory.path().join("key.pem"), "an unfinished copy").expect("a writable file");
-    pass(Duration::from_secs(10)).await;
+    // The files are polled every second of real time.
+    tokio::time::sleep(Duration::from_millis(1500)).await;
     authority.connect(&server, None).await.expect("the previous certificate stays in use");
 
     authority.files(&directory);
     loop {
-        pass(Duration::from_secs(10)).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
         let new = authority.connect(&server, None).await.expect("one of both certificates is in use");
         if certificate_of(&new) != first {
             break;

@@ -1,11 +1,10 @@
-//! The peer protocol that members speak to each other, and shared TLS configuration.
+//! The peer protocol that members speak to each other.
 //!
 //! The crate uses no sockets, clocks, randomness or `async`. The caller passes in the bytes that it
 //! receives, and sends the bytes that the encoders produce.
 //!
 //! - [`handshake`]: mutual authentication, which completes before any frame is parsed.
 //! - [`peer`]: frames that carry Raft messages, gossip and snapshots.
-//! - [`tls`]: certificate loading and TLS configuration.
 //!
 //! All parsers are safe to use on untrusted input. They never panic, never rescan earlier bytes
 //! when more arrive, and never allocate for a declared length before the data is there. The entries
@@ -19,7 +18,6 @@
 pub mod fuzz;
 pub mod handshake;
 pub mod peer;
-pub mod tls;
 
 use std::time::Duration;
 

@@ -95,7 +95,7 @@ impl Bucket {
 
     fn open(builder: &AmazonS3Builder, prefix: &str, silence_max: Duration) -> io::Result<Bucket> {
         // This fails only if an earlier call has installed it.
-        let _ = Arc::unwrap_or_clone(pontoon_wire::tls::provider()).install_default();
+        let _ = Arc::unwrap_or_clone(pontoon_net::tls::provider()).install_default();
         let algorithm =
             (HeaderName::from_static("x-amz-sdk-checksum-algorithm"), HeaderValue::from_static("SHA256"));
         Ok(Bucket {

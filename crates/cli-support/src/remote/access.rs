@@ -2,8 +2,11 @@
 
 use std::{fs, path::Path, sync::Arc};
 
+use pontoon_net::{
+    Reloaded,
+    tls::{self, PemFile, Trust},
+};
 use pontoon_resp::cluster::ShardId;
-use pontoon_wire::tls;
 use rustls::ClientConfig;
 
 use super::pin::Pin;
@@ -15,7 +18,7 @@ pub struct Access {
     /// The credentials, or `None` to skip authentication.
     pub login: Option<Login>,
     /// The TLS configuration, or `None` for plain TCP.
-    pub tls: Option<Arc<ClientConfig>>,
+    pub tls: Option<Reloaded<Arc<ClientConfig>>>,
     /// The cluster that servers must belong to, or `None` to accept any cluster.
     pub pin: Option<Arc<Pin>>,
     /// The shard that servers must belong to, or `None` to accept any. Checked only with a `pin`.
@@ -55,28 +58,23 @@ impl ClientArgs {
     ///
     /// Returns an error if a TLS file is unreadable or invalid.
     pub fn access(&self) -> Result<Access, Failure> {
-        let own = match (&self.tls_cert_file, &self.tls_key_file) {
-            (Some(certificate), Some(key)) => Some((
-                read("--tls-cert-file", certificate, tls::certificates)?,
-                read("--tls-key-file", key, tls::private_key)?,
-            )),
-            _ => None,
-        };
-        let ca_certs = self.tls_ca_cert_file.as_deref();
-        let ca_certs = ca_certs.map(|file| read("--tls-ca-cert-file", file, tls::trust_store)).transpose()?;
-        let tls = ca_certs.map(|ca_certs| tls::client_config(ca_certs, own)).transpose();
+        let own = self.tls_cert_file.as_ref().zip(self.tls_key_file.as_ref()).map(|(certificate, key)| {
+            [PemFile::new("--tls-cert-file", certificate), PemFile::new("--tls-key-file", key)]
+        });
+        let ca = self.tls_ca_cert_file.as_ref().map(|file| PemFile::new("--tls-ca-cert-file", file));
+        let tls = ca.map(|file| tls::follow_client_files(Trust::File(file), own)).transpose();
         let login = self.password.password().map(|password| Login { user: self.user.clone(), password });
         let pin = self.cluster_id.map(|id| Arc::new(Pin::new(Some(id))));
         Ok(Access { login, tls: tls.map_err(Failure::new)?, pin, shard: None })
     }
 }
 
-/// Reads and parses the PEM file given by `flag`.
+/// Reads and parses the file given by `flag`.
 ///
 /// # Errors
 ///
 /// Returns an error if the file is unreadable, or `parse` rejects it. The message names the flag.
 pub fn read<T>(flag: &str, file: &Path, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, Failure> {
-    let parsed = fs::read(file).map_err(|error| error.to_string()).and_then(|pem| parse(&pem));
+    let parsed = fs::read(file).map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes));
     parsed.map_err(|reason| Failure::new(format_args!("cannot use {flag} {}: {reason}", file.display())))
 }

@@ -11,11 +11,12 @@ use std::{
 
 use bytes::BytesMut;
 use pontoon_kv::ClusterId;
+use pontoon_net::tls;
 use pontoon_resp::{
     ErrorCode, Reply, ReplyLimits, ReplyParser,
     cluster::{ShardId, SlotRange},
 };
-use pontoon_wire::{REOPEN_TIME, tls};
+use pontoon_wire::REOPEN_TIME;
 use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection};
 
 use super::{access::Access, pin::Pin};
@@ -176,7 +177,7 @@ impl Connection {
         deadline: Instant,
     ) -> Result<Connection, ConnectionError> {
         let unreachable = |error| remote.unreachable(error);
-        let tls = access.tls.as_ref().map(|config| tls_connection(address, config)).transpose()?;
+        let tls = access.tls.as_ref().map(|config| tls_connection(address, &config.get())).transpose()?;
         let addresses = address.to_socket_addrs().map_err(unreachable)?;
         let mut last_error = ConnectionError::Unreachable("no such host".to_string());
         for socket in addresses {
@@ -431,7 +432,7 @@ mod tests {
     fn a_tls_handshake_with_a_silent_server_times_out() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let access = Access {
-            tls: tls::client_config(rustls::RootCertStore::empty(), None).ok(),
+            tls: tls::client_config(rustls::RootCertStore::empty(), None).ok().map(Into::into),
             ..Access::default()
         };
         assert!(access.tls.is_some());

@@ -16,7 +16,7 @@ use pontoon_cli_support::{
     login::random_hex,
     terminal::{failure::Failure, output, units::utc},
 };
-use pontoon_wire::tls;
+use pontoon_net::tls;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,

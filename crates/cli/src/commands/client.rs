@@ -4,11 +4,12 @@ use std::{
     ffi::OsString,
     io::{self, Read},
     os::unix::ffi::OsStringExt,
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, Reply};
+use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, CredentialSource, Reply, rustls::ClientConfig};
 use pontoon_cli_support::{
     args::{CallArgs, ClientArgs},
     login,
@@ -119,8 +120,21 @@ fn bytes(text: OsString) -> Bytes {
 
 /// Returns default Clerk options with the given servers, credentials and certificates.
 pub fn clerk_options(client: ClientArgs) -> Result<ClerkOptions, Failure> {
-    let Access { login, tls, .. } = client.access()?;
-    let password = login.map(|login| login.password);
+    let credentials: Option<Arc<dyn CredentialSource>> = Some(Arc::new(FromFiles(client.access()?)));
     let cluster_id = client.cluster_id.map(|id| id.to_string());
-    Ok(ClerkOptions { cluster_id, user: client.user, password, tls, ..ClerkOptions::new(client.servers) })
+    Ok(ClerkOptions { cluster_id, user: client.user, credentials, ..ClerkOptions::new(client.servers) })
+}
+
+/// Gives a Clerk the current contents of the password and TLS files.
+#[derive(Debug)]
+struct FromFiles(Access);
+
+impl CredentialSource for FromFiles {
+    fn password(&self) -> Option<String> {
+        Some(self.0.login.as_ref()?.password.get())
+    }
+
+    fn tls(&self) -> Option<Arc<ClientConfig>> {
+        Some(self.0.tls.as_ref()?.get())
+    }
 }

@@ -48,7 +48,7 @@ impl Plan {
             peer_port: first_port(peer_port, size, "--peer-port")?,
             admin_port: None,
             dir: args.dir.clone(),
-            password: args.password.password(),
+            password: args.password.password().map(|password| password.get()),
             request_timeout: None,
             serve_options: args.serve_options.clone(),
         };

@@ -31,7 +31,7 @@ pub type Observation = (u64, Option<ServerStatus>);
 pub fn start(plan: &Plan) -> Result<Receiver<Observation>, Failure> {
     let (sender, observations) = bounded(64);
     for node in plan.ids() {
-        let login = plan.password.clone().map(|password| Login { user: None, password });
+        let login = plan.password.clone().map(|password| Login { user: None, password: password.into() });
         let mut probe = Probe::new(plan.address(node), Access { login, ..Access::default() });
         let sender = sender.clone();
         let observe = move || {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use pontoon_cli_support::login::{from_environment, read_argument};
+use pontoon_net::Reloaded;
 
 /// Credentials and TLS settings for the source. Credentials in the URL take precedence.
 #[derive(Debug, Clone, Default, Args)]
@@ -13,7 +14,7 @@ pub struct SourceArgs {
     pub source_user: Option<String>,
     /// File containing the source server's password. Alternatively, set `PONTOON_SOURCE_PASSWORD`
     #[arg(long = "source-password-file", value_name = "FILE", value_parser = read_argument)]
-    source_password_of_file: Option<String>,
+    source_password_of_file: Option<Reloaded<String>>,
     #[arg(skip = from_environment("PONTOON_SOURCE_PASSWORD"))]
     source_password_of_environment: Option<String>,
     /// CA certificates (PEM) for verifying a rediss:// source [default: the system trust store]
@@ -29,7 +30,9 @@ pub struct SourceArgs {
 
 impl SourceArgs {
     /// Returns the password from the file, falling back to the environment variable.
-    pub(crate) fn password(&self) -> Option<String> {
-        self.source_password_of_file.clone().or_else(|| self.source_password_of_environment.clone())
+    pub(crate) fn password(&self) -> Option<Reloaded<String>> {
+        self.source_password_of_file
+            .clone()
+            .or_else(|| self.source_password_of_environment.clone().map(Reloaded::from))
     }
 }

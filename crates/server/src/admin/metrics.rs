@@ -79,6 +79,12 @@ fn add_clients(exposition: &mut Exposition, service: &Service) {
         "Unix time at which the server's TLS certificate expires.",
         expiry.map(|time| (Vec::new(), seconds(time))),
     );
+    let expiry = service.tls.as_ref().and_then(|tls| tls.first_client_expiry());
+    exposition.gauges(
+        "pontoon_client_certificate_expiry_timestamp_seconds",
+        "Unix time at which the first certificate of a current client expires.",
+        expiry.map(|(time, ip)| (label("client", ip), seconds(time))),
+    );
     exposition.gauge("pontoon_sessions", "Open exactly-once sessions.", status.sessions);
     exposition.gauge("pontoon_requests_waiting", "Requests in flight.", status.replica.waiting);
     exposition.counter(

@@ -27,6 +27,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
+use pontoon_net::tls::is_offered;
 use pontoon_net::unauthenticated::UnauthenticatedList;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -38,7 +39,7 @@ use tokio::{
 };
 
 use self::console::{Browser, Console};
-use crate::{client::Service, core::CoreHandle, net::tls::is_offered};
+use crate::{client::Service, core::CoreHandle};
 
 /// Maximum number of open connections. Beyond that, each new connection replaces the oldest one.
 const CONNECTIONS_MAX: usize = 32;

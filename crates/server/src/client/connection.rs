@@ -26,6 +26,7 @@ mod upload;
 use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use pontoon_connection::{ConnectionMachine, End};
+use pontoon_net::tls::Accepted;
 use pontoon_net::unauthenticated::Unauthenticated;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
@@ -48,7 +49,6 @@ use super::{
     listener::Admitted,
     service::Service,
     state::{ConnectionState, Exit},
-    tls::Stream,
 };
 use crate::{
     core::{ClientHandle, InTransit, memory::Share},
@@ -68,16 +68,18 @@ pub(crate) async fn serve(
     let served = async {
         let accepted = accept(stream, &client, unauthenticated.as_ref(), service, stop.clone()).await?;
         let mut connection = Connection::new(service, core, &client, unauthenticated);
+        let _certificate;
         let (served, socket): (_, Socket) = match accepted {
             None => return Ok(()),
-            Some(Stream::Plain(stream)) => {
+            Some(Accepted::Plain(stream)) => {
                 let (mut reader, mut writer) = stream.into_split();
                 (
                     connection.run(&mut reader, &mut writer, stop.clone()).await,
                     (Box::new(reader), Box::new(writer)),
                 )
             }
-            Some(Stream::Tls(stream)) => {
+            Some(Accepted::Tls(stream, certificate)) => {
+                _certificate = certificate;
                 connection.host.output = Output::for_buffered_writer();
                 let (mut reader, mut writer) = tokio::io::split(stream);
                 (
@@ -116,8 +118,8 @@ async fn accept(
     unauthenticated: Option<&Unauthenticated>,
     service: &Service,
     mut stop: watch::Receiver<bool>,
-) -> io::Result<Option<Stream>> {
-    let Some(tls) = &service.tls else { return Ok(Some(Stream::Plain(stream))) };
+) -> io::Result<Option<Accepted>> {
+    let Some(tls) = &service.tls else { return Ok(Some(Accepted::Plain(stream))) };
     tokio::select! {
         accepted = tls.accept(stream, client.address) => Ok(Some(accepted?)),
         () = wait(unauthenticated.map(Unauthenticated::evicted)) => Err(evicted()),

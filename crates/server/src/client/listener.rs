@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use pontoon_net::tls::{Acceptor, TlsError, is_local};
 use pontoon_net::unauthenticated::{ACCEPTS_PER_YIELD, Unauthenticated};
 use tokio::{
     net::TcpStream,
@@ -19,17 +20,14 @@ use tokio::{
 };
 
 use self::port::Port;
-use super::{
-    clients::Registration,
-    connection,
-    service::Service,
-    tls::{Tls, TlsError},
-};
+use super::{clients::Registration, connection, service::Service};
 use crate::{
     Settings,
     core::{ClientHandle, reactor::Reactor},
-    net::{future::wait, tls::is_local},
+    net::future::wait,
 };
+
+const TLS_FLAGS: [&str; 3] = ["--tls-cert-file", "--tls-key-file", "--tls-ca-cert-file"];
 
 /// Pause after a failed accept: the process is probably out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -70,7 +68,7 @@ pub enum BindError {
 #[derive(Debug)]
 pub struct Listener {
     port: Port,
-    pub(super) tls: Option<Arc<Tls>>,
+    pub(super) tls: Option<Arc<Acceptor>>,
 }
 
 impl Listener {
@@ -91,7 +89,8 @@ impl Listener {
             match Port::open(address) {
                 Ok(port) => {
                     let advertised = settings.client_address(port.address);
-                    let tls = settings.tls.clone().map(|files| Tls::load(files, advertised)).transpose()?;
+                    let load = |files| Acceptor::load(files, TLS_FLAGS, Some(advertised));
+                    let tls = settings.tls.as_ref().map(load).transpose()?;
                     return Ok(Listener { port, tls: tls.map(Arc::new) });
                 }
                 Err(error) => failure = error,
@@ -121,7 +120,6 @@ impl Listener {
         let mut measuring = pin!(service.statistics.measure_rate(&service.core));
         let mut answering = pin!(service.answer_members());
         let mut reporting = pin!(super::command::report_subscriptions(&service));
-        let mut following_files = pin!(wait(self.tls.map(Tls::follow_files)));
         let (mut port, mut notices) = (self.port, service.core.notices());
         loop {
             tokio::select! {
@@ -147,7 +145,6 @@ impl Listener {
                 Some(ended) = connections.tasks.join_next() => log_panic(ended),
                 () = &mut answering => {}
                 () = &mut reporting => {}
-                () = &mut following_files => {}
                 () = &mut measuring => {}
                 () = &mut stopped => break,
             }

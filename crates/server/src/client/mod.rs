@@ -29,7 +29,6 @@ pub(crate) mod permissions;
 mod service;
 mod state;
 mod statistics;
-mod tls;
 
 use pontoon_connection::reply;
 

@@ -12,6 +12,7 @@ use pontoon_kv::{
     ClusterId, ClusterMode, FeatureLevel, Keyspace, Limits, Slot,
     acl::{User, Users},
 };
+use pontoon_net::tls::Acceptor;
 use pontoon_net::unauthenticated::UnauthenticatedList;
 use pontoon_replica::{Answer, NotExecuted, Request, Topology};
 
@@ -24,7 +25,6 @@ use super::{
     monitors::Monitors,
     permissions,
     statistics::Statistics,
-    tls::Tls,
 };
 use crate::{
     Settings,
@@ -54,7 +54,7 @@ pub struct Service {
     pub(crate) keyspaces: Arc<OnDemand<Vec<Keyspace>>>,
     pub(crate) pin_view: PinView,
     /// Set if the server has a certificate.
-    pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) tls: Option<Arc<Acceptor>>,
     pub(crate) statistics: Statistics,
     pub(crate) slow_log: SlowLog,
     pub(crate) monitors: Arc<Monitors>,
@@ -229,6 +229,7 @@ impl Service {
             proxies: self.proxies(),
             has_certificate_mismatch: self.tls.as_ref().is_some_and(|tls| !tls.covers_address()),
             certificate_expiry: self.tls.as_ref().and_then(|tls| tls.expiry()),
+            first_client_expiry: self.tls.as_ref().and_then(|tls| tls.first_client_expiry()),
         }
     }
 

@@ -7,6 +7,7 @@
 //! problem only if it exceeds its threshold in [`STREAK`] consecutive samples.
 
 mod archive;
+mod certificates;
 mod databases;
 mod divergence;
 mod leadership;
@@ -77,6 +78,7 @@ impl Case<'_> {
             found.extend(of_cluster(self, latest));
             found.extend(limits::refusals(self));
             found.extend(latest.members.keys().filter_map(|server| limits::runaway_write(self, *server)));
+            found.extend(certificates::expiring_of_client(latest));
             for &server in latest.members.keys() {
                 found.extend(Patient { case: self, server, latest }.examine());
             }
@@ -410,29 +412,6 @@ impl Patient<'_> {
         let text =
             format!("The disk on server {} {state}: {}", self.server, databases::disk_advice(self.case));
         Some(self.problem(Cause::FillingDisk, text, "df -h", None))
-    }
-
-    fn certificate_mismatch(&self) -> Option<Problem> {
-        let sample = self.latest.get(self.server).filter(|sample| sample.has_certificate_mismatch)?;
-        let text = format!(
-            "The TLS certificate on server {} doesn't cover its address {}, so clients can't fail over to \
-             it: reissue the certificate, or set --advertise-client",
-            self.server, sample.address
-        );
-        let command = "openssl x509 -noout -ext subjectAltName -in CERTIFICATE";
-        Some(self.problem(Cause::CertificateMismatch, text, command, None))
-    }
-
-    fn expiring_certificate(&self) -> Option<Problem> {
-        let left_s = self.latest.get(self.server)?.certificate_left_s?;
-        let state = match left_s {
-            0 => "has expired".to_string(),
-            _ => format!("expires in {}", span(Duration::from_secs(left_s))),
-        };
-        let text = format!("The TLS certificate on server {} {state}: renew it", self.server);
-        let command = "openssl x509 -noout -enddate -in CERTIFICATE";
-        (left_s < CERTIFICATE_LEFT_S_MIN)
-            .then(|| self.problem(Cause::ExpiringCertificate, text, command, None))
     }
 
     /// Finds the latest streak of values above `max`, skipping samples that have no value.

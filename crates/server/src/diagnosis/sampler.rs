@@ -40,6 +40,7 @@ pub(crate) struct ClientPort {
     pub(crate) proxies: Vec<Proxy>,
     pub(crate) has_certificate_mismatch: bool,
     pub(crate) certificate_expiry: Option<SystemTime>,
+    pub(crate) first_client_expiry: Option<(SystemTime, IpAddr)>,
 }
 
 #[derive(Clone, Default)]
@@ -89,6 +90,7 @@ impl Sampler {
         let address =
             core.members().get(settings.node).map(|own| own.addresses.client.clone()).unwrap_or_default();
         let usable_bytes = pontoon_os::usable_memory_bytes();
+        let left_s = |time: SystemTime| time.duration_since(SystemTime::now()).unwrap_or_default().as_secs();
         Sample {
             server: settings.node.0,
             version: settings.build.version.to_string(),
@@ -125,9 +127,8 @@ impl Sampler {
             corrupt_keys: core.corrupt_keys().count() as u64,
             limits: limits(core),
             has_certificate_mismatch: port.has_certificate_mismatch,
-            certificate_left_s: port
-                .certificate_expiry
-                .map(|time| time.duration_since(SystemTime::now()).unwrap_or_default().as_secs()),
+            certificate_left_s: port.certificate_expiry.map(left_s),
+            client_certificate: port.first_client_expiry.map(|(time, ip)| (left_s(time), ip.to_string())),
             last: status.replica.last.0,
             leader: status.replica.leader.map(|leader| leader.0),
             clock_ms: unix_ms(),

@@ -4,4 +4,3 @@ pub(crate) mod buffer;
 pub(crate) mod future;
 pub(crate) mod log_throttle;
 pub(crate) mod text;
-pub(crate) mod tls;

@@ -10,7 +10,8 @@ use std::{
 };
 
 use bytes::BytesMut;
-use pontoon_wire::{handshake::ChannelBinding, tls};
+use pontoon_net::tls::{self, is_local, is_offered};
+use pontoon_wire::handshake::ChannelBinding;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, ServerConfig, SignatureScheme,
@@ -24,8 +25,6 @@ use tokio::{
     net::TcpStream,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
-
-use crate::net::tls::{is_local, is_offered};
 
 /// Receiving side of a [`Channel`].
 pub(super) type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;

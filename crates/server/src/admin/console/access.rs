@@ -13,11 +13,12 @@ use hyper::{
 };
 use parking_lot::Mutex;
 use pontoon_kv::acl::{PasswordHash, User, UserId, Users, hash_password};
+use pontoon_net::tls::is_local;
 use pontoon_resp::Address;
 use serde::Deserialize;
 
 use super::Refusal;
-use crate::{Settings, client::Service, net::tls::is_local};
+use crate::{Settings, client::Service};
 
 const SESSION_TIME: Duration = Duration::from_secs(12 * 3600);
 /// Maximum number of sessions. At the limit, a login evicts the oldest session of the user who has

@@ -1,7 +1,13 @@
 //! TLS settings for clients and servers.
 
+mod acceptor;
+mod client_certificates;
+mod detection;
+
 use std::{
     fmt::Display,
+    fs,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -15,6 +21,77 @@ use rustls::{
     server::ParsedCertificate,
 };
 use yasna::{ASN1Result, BERReader, parse_der, tags::TAG_UTCTIME};
+
+pub use self::{
+    acceptor::{Accepted, Acceptor, TlsFiles},
+    client_certificates::CertificateUse,
+    detection::{is_local, is_offered},
+};
+use crate::Reloaded;
+
+/// A certificate, private key or CA file can't be read or is invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot use {} {}: {reason}", .file.flag, .file.path.display())]
+pub struct TlsError {
+    file: PemFile,
+    reason: String,
+}
+
+/// The path of a PEM file, and the flag by which errors refer to it.
+#[derive(Debug, Clone)]
+pub struct PemFile {
+    flag: &'static str,
+    path: PathBuf,
+}
+
+impl PemFile {
+    /// Describes the file that `flag`, such as `--tls-cert-file`, has named.
+    pub fn new(flag: &'static str, path: &Path) -> PemFile {
+        PemFile { flag, path: path.to_owned() }
+    }
+
+    fn read<T>(&self, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, TlsError> {
+        fs::read(&self.path).map_err(text).and_then(|pem| parse(&pem)).map_err(|reason| self.error(reason))
+    }
+
+    fn error(&self, reason: impl Display) -> TlsError {
+        TlsError { file: self.clone(), reason: reason.to_string() }
+    }
+}
+
+/// The CAs that a client trusts.
+#[derive(Debug)]
+pub enum Trust {
+    /// The certificates in a file, which is reloaded.
+    File(PemFile),
+    /// A fixed set, such as the system's trust store.
+    Roots(RootCertStore),
+}
+
+/// Loads a client configuration that follows its files. For mTLS, pass the files of the client's
+/// certificate chain and private key as `own`.
+///
+/// # Errors
+///
+/// Fails if a file is unreadable or invalid, or the key doesn't match the certificate.
+pub fn follow_client_files(
+    trust: Trust,
+    own: Option<[PemFile; 2]>,
+) -> Result<Reloaded<Arc<ClientConfig>>, TlsError> {
+    let ca = if let Trust::File(file) = &trust { Some(file) } else { None };
+    let paths = own.iter().flatten().chain(ca).map(|file| file.path.clone()).collect();
+    Reloaded::follow("TLS client configuration", paths, move || {
+        let roots = match &trust {
+            Trust::File(file) => file.read(trust_store)?,
+            Trust::Roots(roots) => roots.clone(),
+        };
+        let Some([certificate, key]) = &own else {
+            return Ok(client_config(roots, None).expect("only a private key can be unusable"));
+        };
+        let own = (certificate.read(certificates)?, key.read(private_key)?);
+        client_config(roots, Some(own)).map_err(|reason| key.error(reason))
+    })
+}
 
 /// Returns the crypto provider for all TLS connections.
 #[allow(deprecated, reason = "the alternative, aws-lc-rs, takes minutes to compile")]
@@ -38,15 +115,20 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> 
 
 /// Returns the earliest expiry time among these certificates, or `None` if none can be parsed.
 pub fn expiry(certificates: &[CertificateDer<'_>]) -> Option<SystemTime> {
-    /// Index of the validity period among the fields of a certificate (RFC 5280, section 4.1).
-    const VALIDITY: usize = 4;
     let expiry = |certificate: &CertificateDer<'_>| {
-        let fields = elements(elements(certificate)?.first()?)?;
-        let validity = elements(fields.get(VALIDITY)?)?;
+        let validity = elements(&field(certificate, VALIDITY)?)?;
         let seconds = parse_der(validity.get(1)?, unix_time).ok()?;
         SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds.try_into().ok()?))
     };
     certificates.iter().filter_map(expiry).min()
+}
+
+/// Positions among the fields of a certificate (RFC 5280, section 4.1).
+const VALIDITY: usize = 4;
+const SUBJECT: usize = 5;
+
+fn field(certificate: &CertificateDer<'_>, position: usize) -> Option<Vec<u8>> {
+    elements(elements(certificate)?.first()?)?.into_iter().nth(position)
 }
 
 /// Returns the elements of a DER sequence.

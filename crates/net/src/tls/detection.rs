@@ -9,8 +9,12 @@ use tokio::net::TcpStream;
 const HANDSHAKE_RECORD: u8 = 22;
 
 /// Waits for the first byte, and returns whether the other side wants TLS. The byte stays in the
-/// socket. Fails if the connection ends before the first byte.
-pub(crate) async fn is_offered(stream: &TcpStream) -> io::Result<bool> {
+/// socket.
+///
+/// # Errors
+///
+/// Fails if the connection ends before the first byte.
+pub async fn is_offered(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     match stream.peek(&mut first).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
@@ -20,7 +24,7 @@ pub(crate) async fn is_offered(stream: &TcpStream) -> io::Result<bool> {
 
 /// Whether the other side is on this machine, so that the connection needs no TLS. `own` is the
 /// address of this side. If both sides have the same network address, they're on one machine.
-pub(crate) fn is_local(address: SocketAddr, own: SocketAddr) -> bool {
+pub fn is_local(address: SocketAddr, own: SocketAddr) -> bool {
     let ip = address.ip().to_canonical();
     ip.is_loopback() || ip == own.ip().to_canonical()
 }

@@ -1,0 +1,162 @@
+//! Values that follow their files, such as certificates and passwords.
+//!
+//! The files are polled by content. Notifications and modification times would miss a Kubernetes
+//! Secret, which changes by swapping a symbolic link in a parent directory.
+
+use std::{
+    fmt::{self, Display},
+    fs::File,
+    io::{self, Read, Write},
+    path::PathBuf,
+    sync::{Arc, Weak},
+    thread,
+    time::Duration,
+};
+
+use nix::sys::signal::{SigSet, SigmaskHow};
+use parking_lot::Mutex;
+use tracing::{dispatcher, subscriber::NoSubscriber};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Only this much of each file is compared. A bundle of all public CAs takes a quarter of it.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// A value that is loaded again within a second after one of its files changes. Clones share the
+/// value, and `From` creates one that never changes.
+#[derive(Clone)]
+pub struct Reloaded<T>(Arc<Mutex<T>>);
+
+impl<T: Clone + Send + 'static> Reloaded<T> {
+    /// Calls `load` now, and on a background thread after every change to `files`. If a new file is
+    /// empty or invalid, the previous value stays in use. `subject` names the value in the log.
+    ///
+    /// Nothing is reloaded if one of the files is a pipe, which can be read only once.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of the first call to `load`.
+    pub fn follow<E: Display>(
+        subject: &'static str,
+        files: Vec<PathBuf>,
+        load: impl Fn() -> Result<T, E> + Send + 'static,
+    ) -> Result<Reloaded<T>, E> {
+        if files.is_empty() || !files.iter().all(|file| file.is_file()) {
+            return load().map(Reloaded::from);
+        }
+        // The files are read before each load, so a change during the load causes another one.
+        let watch = Watch { seen: contents(&files), files, load };
+        let reloaded = Reloaded::from((watch.load)()?);
+        let value = Arc::downgrade(&reloaded.0);
+        if let Err(error) = spawn_without_signals(move || watch.run(subject, &value)) {
+            warn(subject, &error.to_string());
+        }
+        Ok(reloaded)
+    }
+
+    /// Returns the current value, without waiting for a disk.
+    pub fn get(&self) -> T {
+        self.0.lock().clone()
+    }
+}
+
+impl<T> From<T> for Reloaded<T> {
+    fn from(value: T) -> Reloaded<T> {
+        Reloaded(Arc::new(Mutex::new(value)))
+    }
+}
+
+/// Leaves out the value, which may be a password.
+impl<T> fmt::Debug for Reloaded<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Reloaded").finish_non_exhaustive()
+    }
+}
+
+struct Watch<F> {
+    files: Vec<PathBuf>,
+    seen: Vec<Option<Vec<u8>>>,
+    load: F,
+}
+
+impl<T, E: Display, F: Fn() -> Result<T, E>> Watch<F> {
+    fn run(mut self, subject: &str, value: &Weak<Mutex<T>>) {
+        loop {
+            thread::sleep(POLL_INTERVAL);
+            let Some(value) = value.upgrade() else { return };
+            match self.poll() {
+                None => {}
+                Some(Err(error)) => warn(subject, &error),
+                Some(Ok(new)) => {
+                    *value.lock() = new;
+                    tracing::info!("reloaded the {subject}");
+                }
+            }
+        }
+    }
+
+    /// Loads the value if the files have changed since the previous call.
+    fn poll(&mut self) -> Option<Result<T, String>> {
+        let current = contents(&self.files);
+        if current == self.seen {
+            return None;
+        }
+        self.seen = current;
+        // A file is empty while it's being overwritten, and that would pass for a password.
+        Some(match self.seen.iter().position(|bytes| bytes.as_ref().is_some_and(Vec::is_empty)) {
+            Some(at) => Err(format!("{} is empty", self.files[at].display())),
+            None => (self.load)().map_err(|error| error.to_string()),
+        })
+    }
+}
+
+/// Returns the contents of each file, or `None` for one that is unreadable.
+fn contents(files: &[PathBuf]) -> Vec<Option<Vec<u8>>> {
+    let read = |file| {
+        let mut bytes = Vec::new();
+        File::open(file).ok()?.take(FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+        Some(bytes)
+    };
+    files.iter().map(read).collect()
+}
+
+fn warn(subject: &str, error: &str) {
+    let text = format!("cannot reload the {subject}, so the previous one stays in use");
+    // Tools such as `pontoon import` run for a long time, but have no log.
+    if dispatcher::get_default(|log| log.is::<NoSubscriber>()) {
+        let _ = writeln!(io::stderr(), "warning: {text}: {error}");
+    } else {
+        tracing::warn!(error, "{text}");
+    }
+}
+
+/// Files are loaded before the process has set up its signal handling. If this thread could receive
+/// SIGTERM, the process would die without draining.
+fn spawn_without_signals(work: impl FnOnce() + Send + 'static) -> io::Result<()> {
+    let previous = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
+    let spawned = thread::Builder::new().name("pontoon-reload".into()).spawn(work);
+    previous.thread_set_mask()?;
+    spawned.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn each_change_is_loaded_or_reported_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("password");
+        let files = vec![file.clone()];
+        let mut watch = Watch { seen: contents(&files), files, load: || fs::read_to_string(&file) };
+        for (bytes, loaded) in [(&b"a"[..], Some("a")), (b"", None), (b"\xff", None), (b"b", Some("b"))] {
+            fs::write(&file, bytes).unwrap();
+            assert_eq!(watch.poll().expect("a change").ok().as_deref(), loaded);
+            assert_eq!(watch.poll(), None);
+        }
+        fs::remove_file(&file).unwrap();
+        assert!(matches!(watch.poll(), Some(Err(_))));
+    }
+}
