@@ -40,6 +40,7 @@ mod proxy_deployments;
 mod proxy_restarts;
 mod proxy_shards;
 mod proxy_state;
+mod proxy_tls;
 mod reads;
 mod redis_comparison;
 mod refusals;

@@ -2,6 +2,7 @@
 
 mod admin;
 mod client;
+mod handshake;
 mod listener;
 mod memory;
 mod transports;
@@ -21,9 +22,11 @@ use pontoon_clerk::{
     machine::{Input, Output},
     transport::Transport,
 };
-use pontoon_net::unauthenticated::{ACCEPTS_PER_YIELD, UnauthenticatedList};
+use pontoon_net::{
+    tls::Acceptor,
+    unauthenticated::{ACCEPTS_PER_YIELD, UnauthenticatedList},
+};
 use tokio::{
-    io::AsyncWriteExt,
     sync::{Notify, oneshot},
     task::{JoinSet, LocalSet, spawn_local, yield_now},
     time::{Instant, sleep, sleep_until, timeout},
@@ -62,6 +65,10 @@ pub struct Settings {
     pub splits_commands: bool,
     /// Whether to delay connecting to the servers until the first client arrives.
     pub is_lazy: bool,
+    /// TLS for the clients of a TCP port, or `None` for plaintext.
+    pub tls: Option<Arc<Acceptor>>,
+    /// How long the proxy keeps accepting clients after it's asked to stop, while `/readyz` fails.
+    pub drain_delay: Duration,
 }
 
 impl Settings {
@@ -84,6 +91,8 @@ impl Settings {
             memory_bytes: Settings::MEMORY_BYTES,
             splits_commands: false,
             is_lazy: false,
+            tls: None,
+            drain_delay: Duration::ZERO,
         }
     }
 }
@@ -97,8 +106,14 @@ pub struct Proxy {
     memory: Memory,
     transports: Transports,
     unauthenticated: Arc<UnauthenticatedList>,
-    /// The time at which the proxy was asked to stop.
+    /// Whether the proxy has been asked to stop. The drain follows after `drain_delay`.
+    is_stopping: Cell<bool>,
+    /// The time at which the proxy stopped accepting clients.
     drains_from: Cell<Option<Duration>>,
+    /// Tells the unfinished handshakes that the drain has begun.
+    draining: Notify,
+    /// The earliest time at which another failed handshake is logged.
+    next_handshake_log: Cell<Duration>,
     /// Wakes the task of each client.
     wakers: RefCell<BTreeMap<RelayId, Rc<Notify>>>,
     /// Wakes the router's task.
@@ -135,7 +150,10 @@ impl Proxy {
             unauthenticated: Arc::default(),
             settings,
             start: Instant::now(),
+            is_stopping: Cell::new(false),
             drains_from: Cell::new(None),
+            draining: Notify::new(),
+            next_handshake_log: Cell::default(),
             wakers: RefCell::default(),
             needed: Notify::new(),
         });
@@ -143,7 +161,12 @@ impl Proxy {
             if let Some(port) = admin {
                 spawn_local(admin::serve(admin::register(port)?, proxy.clone()));
             }
-            proxy.serve(listener, stop).await
+            let stop = async {
+                stop.await;
+                proxy.is_stopping.set(true);
+                sleep(proxy.settings.drain_delay).await;
+            };
+            proxy.clone().serve(listener, stop).await
         });
         // A lookup of a host name may hang.
         runtime.shutdown_background();
@@ -168,26 +191,23 @@ impl Proxy {
             }
             while clients.try_join_next().is_some() {}
             match accepted {
-                Ok((reader, writer))
+                Ok(incoming)
                     if self.unauthenticated.make_room(clients.len(), self.settings.connections_max) =>
                 {
-                    clients.spawn_local(client::serve(self.clone(), id, reader, writer));
+                    clients.spawn_local(client::serve(self.clone(), id, incoming));
                 }
-                Ok((_, mut writer)) => {
-                    self.router.borrow_mut().counts.refused_clients += 1;
-                    // A new socket has room for a line. An error means that the client is gone.
-                    drop(writer.write_all(b"-ERR max number of clients reached\r\n").await);
-                }
+                Ok(incoming) => incoming.refuse(&self).await,
                 Err(error) => {
                     warn!(%error, "cannot accept a client");
                     sleep(ACCEPT_PAUSE).await;
                 }
             }
         }
-        for (id, (reader, writer)) in ids.zip(listener.close()) {
-            clients.spawn_local(client::serve(self.clone(), id, reader, writer));
+        for (id, incoming) in ids.zip(listener.close()) {
+            clients.spawn_local(client::serve(self.clone(), id, incoming));
         }
         self.drains_from.set(Some(self.start.elapsed()));
+        self.draining.notify_waiters();
         self.wake(Woken::All);
         let all_done = async {
             while clients.join_next().await.is_some() {}

@@ -20,6 +20,7 @@ use pontoon_resp::cluster::{Pins, ShardId, Shards, Slot};
 use tracing::{info, warn};
 
 pub use self::report::Counts;
+pub(crate) use self::report::register_metric;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
 use self::{client_ids::ClientIds, shard::Availability};
 use crate::{

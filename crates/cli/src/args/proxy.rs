@@ -1,6 +1,6 @@
 //! The options of `pontoon proxy`.
 
-use std::time::Duration;
+use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
 use pontoon_cli_support::{
@@ -27,8 +27,7 @@ Examples:
 
 On SIGTERM or SIGINT, the proxy finishes in-flight requests and exits.")]
 pub struct ProxyArgs {
-    /// Address or Unix socket path for client connections, which don't use TLS. Ignored if systemd
-    /// passes a socket
+    /// Address or Unix socket path for client connections. Ignored if systemd passes a socket
     #[arg(
         long,
         value_name = "HOST:PORT|PATH",
@@ -36,6 +35,25 @@ pub struct ProxyArgs {
         default_value = "127.0.0.1:6379"
     )]
     pub listen: String,
+    /// PEM file containing the certificate chain that the proxy presents to its clients. Clients on
+    /// other machines must then use TLS
+    #[arg(long, value_name = "FILE", env = "PONTOON_PROXY_LISTEN_CERT_FILE", requires = "listen_key_file")]
+    pub listen_cert_file: Option<PathBuf>,
+    /// PEM file containing the private key for --listen-cert-file
+    #[arg(long, value_name = "FILE", env = "PONTOON_PROXY_LISTEN_KEY_FILE", requires = "listen_cert_file")]
+    pub listen_key_file: Option<PathBuf>,
+    /// Require every client to present a certificate from one of the CAs in this PEM file
+    #[arg(
+        long,
+        value_name = "FILE",
+        env = "PONTOON_PROXY_LISTEN_CA_CERT_FILE",
+        requires = "listen_cert_file"
+    )]
+    pub listen_ca_cert_file: Option<PathBuf>,
+    /// After SIGTERM, fail /readyz but keep accepting clients for this long, so that a load
+    /// balancer can take the proxy out of rotation
+    #[arg(long, value_name = "TIME", env = "PONTOON_PROXY_DRAIN_TIME", default_value = "0s")]
+    pub drain_time: HumanDuration,
     /// Allow a new proxy to listen on the same address before this one stops. Both proxies need
     /// this flag
     #[arg(long, env = "PONTOON_PROXY_REUSE_PORT")]
@@ -54,7 +72,7 @@ pub struct ProxyArgs {
     /// across shards. Split commands aren't atomic
     #[arg(long, env = "PONTOON_PROXY_SPLIT_COMMANDS")]
     pub split_commands: bool,
-    /// HTTP address for /metrics
+    /// HTTP address for /metrics, /livez and /readyz
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN")]
     pub admin_listen: Option<String>,
     /// Maximum number of client connections

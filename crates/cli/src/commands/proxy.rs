@@ -1,12 +1,13 @@
 //! `pontoon proxy`: opens the listeners and runs the proxy until the process is told to stop.
 
-use std::{io, net::TcpListener};
+use std::{io, net::TcpListener, sync::Arc};
 
 use crossbeam_channel::{never, select};
 use pontoon_cli_support::terminal::{
     failure::{FAILED, Failure, TEMPORARY},
     output,
 };
+use pontoon_net::tls::{Acceptor, TlsFiles};
 use pontoon_proxy::{Listener, Proxy, Settings, bind_port};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
@@ -26,7 +27,10 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     if args.connections_max == 0 || args.memory_bytes.0 < Settings::MEMORY_BYTES_MIN as u64 {
         return Err(Failure::new("--connections-max must be at least 1, and --memory-bytes at least 256MiB"));
     }
+    let exposure = exposure(&args);
     let settings = Settings {
+        tls: acceptor(&args)?,
+        drain_delay: args.drain_time.0,
         request_timeout,
         splits_commands: args.split_commands,
         connections_max: connections_max(args.connections_max),
@@ -43,6 +47,11 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
             )));
         }
     };
+    if settings.tls.is_some() && listener.address().is_none() {
+        return Err(Failure::new(
+            "a Unix socket can't use TLS: listen on a port, or omit --listen-cert-file",
+        ));
+    }
     let admin = args
         .admin_listen
         .map(|at| bind_port(&at, args.reuse_port).map_err(|error| unusable(&at, "--admin-listen", &error)));
@@ -54,10 +63,10 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         drop(signaled);
     })?;
     let log = logging::start(&args.log_level, args.log_format)?;
-    if listener.address().is_some_and(|address| !address.ip().is_loopback()) {
-        warn!(
-            "other machines can connect without TLS: consider running a proxy on each application's machine"
-        );
+    if let Some(warning) = exposure
+        && listener.address().is_some_and(|address| !address.ip().is_loopback())
+    {
+        warn!("{warning}");
     }
     if settings.connections_max < args.connections_max {
         open_files::warn_of_limit(settings.connections_max, args.connections_max);
@@ -72,6 +81,28 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     info!("stopped");
     log.finish("");
     served.map_err(|error| Failure::new(format_args!("cannot start the proxy: {error}")))
+}
+
+fn acceptor(args: &ProxyArgs) -> Result<Option<Arc<Acceptor>>, Failure> {
+    const FLAGS: [&str; 3] = ["--listen-cert-file", "--listen-key-file", "--listen-ca-cert-file"];
+    let Some((certificate, key)) = args.listen_cert_file.clone().zip(args.listen_key_file.clone()) else {
+        return Ok(None);
+    };
+    let files = TlsFiles { certificate, key, client_ca: args.listen_ca_cert_file.clone() };
+    Ok(Some(Arc::new(Acceptor::load(&files, FLAGS, None).map_err(Failure::new)?)))
+}
+
+/// Returns the warning that applies if other machines can reach the proxy.
+fn exposure(args: &ProxyArgs) -> Option<&'static str> {
+    if args.listen_cert_file.is_none() {
+        Some("other machines can connect without TLS: set --listen-cert-file, or listen on a local address")
+    } else if args.client.tls_cert_file.is_some() && args.listen_ca_cert_file.is_none() {
+        Some(
+            "clients without a certificate can reach the servers with the proxy's: set --listen-ca-cert-file",
+        )
+    } else {
+        None
+    }
 }
 
 /// Opens the proxy's socket. An error names `flag`.

@@ -1,6 +1,12 @@
-//! The proxy's admin port, which serves Prometheus metrics over HTTP.
+//! The proxy's admin port, which serves Prometheus metrics and health checks over HTTP.
 
-use std::{convert::Infallible, future::ready, io, net, rc::Rc, time::Duration};
+use std::{
+    convert::Infallible,
+    future::ready,
+    io, net,
+    rc::Rc,
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -12,6 +18,8 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::TokioIo;
+use pontoon_net::tls::Acceptor;
+use prometheus_client::{encoding::prometheus_text, registry::Registry};
 use tokio::{
     net::TcpListener,
     task::JoinSet,
@@ -19,6 +27,7 @@ use tokio::{
 };
 
 use super::{ACCEPT_PAUSE, Proxy};
+use crate::router::register_metric;
 
 /// Maximum number of open connections. Further ones wait to be accepted.
 const CONNECTIONS_MAX: usize = 32;
@@ -57,9 +66,23 @@ fn respond(request: &Request<Incoming>, proxy: &Proxy) -> Response<Full<Bytes>> 
     let (status, text) = match request.uri().path() {
         "/metrics" => {
             let (clients, memory_bytes) = (proxy.wakers.borrow().len(), proxy.memory.bytes());
-            (StatusCode::OK, proxy.router.borrow().metrics(proxy.start.elapsed(), clients, memory_bytes))
+            let own = proxy.router.borrow().metrics(proxy.start.elapsed(), clients, memory_bytes);
+            (
+                StatusCode::OK,
+                own + &proxy.settings.tls.as_deref().map(certificate_metrics).unwrap_or_default(),
+            )
         }
-        _ => (StatusCode::NOT_FOUND, "not found: the proxy serves only /metrics\n".to_string()),
+        "/livez" => (StatusCode::OK, "alive\n".to_string()),
+        "/readyz" if proxy.is_stopping.get() => {
+            (StatusCode::SERVICE_UNAVAILABLE, "this proxy is stopping\n".to_string())
+        }
+        "/readyz" => match proxy.router.borrow().outage(proxy.start.elapsed()) {
+            None => (StatusCode::OK, "ready\n".to_string()),
+            Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason + "\n"),
+        },
+        _ => {
+            (StatusCode::NOT_FOUND, "not found: the proxy serves /metrics, /livez and /readyz\n".to_string())
+        }
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
@@ -67,4 +90,27 @@ fn respond(request: &Request<Incoming>, proxy: &Proxy) -> Response<Full<Bytes>> 
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8"));
     response
+}
+
+/// Uses the same names as a server, so that the same alerts apply.
+fn certificate_metrics(tls: &Acceptor) -> String {
+    let seconds =
+        |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    let (mut registry, mut text) = (Registry::with_prefix("pontoon"), String::new());
+    register_metric(
+        &mut registry,
+        "certificate_expiry_timestamp_seconds",
+        "Unix time at which the proxy's TLS certificate expires",
+        Vec::from_iter(tls.expiry().map(|time| (Vec::new(), seconds(time)))),
+    );
+    register_metric(
+        &mut registry,
+        "client_certificate_expiry_timestamp_seconds",
+        "Unix time at which the first certificate of a current client expires",
+        Vec::from_iter(
+            tls.first_client_expiry().map(|(time, ip)| (vec![("client", ip.to_string())], seconds(time))),
+        ),
+    );
+    prometheus_text::encode(&mut text, &registry).expect("a string takes any text");
+    text
 }

@@ -21,7 +21,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use super::{Proxy, memory::Reception};
+use super::{Proxy, handshake::Incoming, memory::Reception};
 use crate::{Buffers, Drain, Links, Relay, RelayId, relay::REQUEST_BYTES_MAX};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
@@ -53,13 +53,9 @@ impl Drop for Registered<'_> {
 }
 
 /// Returns the task that serves a client until it leaves, or its relay ends.
-pub(super) fn serve(
-    proxy: Rc<Proxy>,
-    id: RelayId,
-    reader: Reader,
-    writer: Writer,
-) -> impl Future<Output = ()> {
-    let entry = proxy.router.borrow().has_password.then(|| proxy.unauthenticated.enter());
+pub(super) fn serve(proxy: Rc<Proxy>, id: RelayId, incoming: Incoming) -> impl Future<Output = ()> {
+    let must_authenticate = proxy.router.borrow().has_password || proxy.settings.tls.is_some();
+    let entry = must_authenticate.then(|| proxy.unauthenticated.enter());
     async move {
         let evicted = entry.as_ref().map(Unauthenticated::evicted);
         let entry = RefCell::new(entry);
@@ -70,19 +66,14 @@ pub(super) fn serve(
         };
         tokio::select! {
             biased;
-            () = run(&proxy, id, &entry, reader, writer) => {}
+            () = run(&proxy, id, &entry, incoming) => {}
             Some(_) = replaced => proxy.router.borrow_mut().counts.refused_clients += 1,
         }
     }
 }
 
-async fn run(
-    proxy: &Proxy,
-    id: RelayId,
-    entry: &RefCell<Option<Unauthenticated>>,
-    mut reader: Reader,
-    mut writer: Writer,
-) {
+async fn run(proxy: &Proxy, id: RelayId, entry: &RefCell<Option<Unauthenticated>>, incoming: Incoming) {
+    let Some((mut reader, mut writer, _certificate)) = incoming.open(proxy).await else { return };
     let (mut own, waker) = (Registered { proxy, id, relay: Relay::new(id) }, Rc::new(Notify::new()));
     proxy.wakers.borrow_mut().insert(id, waker.clone());
     if !relay_bytes(proxy, &mut own.relay, entry, &waker, &mut reader, &mut writer).await {
@@ -110,6 +101,7 @@ async fn relay_bytes(
     let (share, mut streams, mut is_gone) = (proxy.memory.share(), LinkStreams::default(), false);
     let (mut evicted, mut woken) = (pin!(share.evicted()), pin!(waker.notified()));
     let (mut timer, mut has_timer) = (pin!(sleep_until(proxy.start)), false);
+    let mut needs_flush = false;
     loop {
         let now = proxy.start.elapsed();
         if relay.awaits_pop() {
@@ -147,10 +139,10 @@ async fn relay_bytes(
         let takes_replies = relay.takes_replies() && reception == Reception::Open;
         let is_refusing = relay.is_refusing();
         let (Buffers { from_client, to_client }, links) = relay.ends();
-        let has_replies = !to_client.is_empty();
+        let has_replies = !to_client.is_empty() || needs_flush;
         tokio::select! {
             biased;
-            written = write(writer, to_client), if has_replies => is_gone = written.is_err(),
+            written = write(writer, to_client, &mut needs_flush), if has_replies => is_gone = written.is_err(),
             passed = streams.transfer(links, takes_replies) => {
                 if let Err((id, error)) = passed {
                     debug!(%error, "link lost");
@@ -261,14 +253,21 @@ async fn read(reader: &mut Reader, buffer: &mut BytesMut) -> io::Result<()> {
     }
 }
 
-/// Sends some of the buffer's bytes, and removes them.
-async fn write(writer: &mut Writer, buffer: &mut BytesMut) -> io::Result<()> {
+/// Sends some of the buffer's bytes, and removes them. TLS holds back what doesn't fit in the
+/// socket. While `needs_flush` is set, call this again even if the buffer is empty.
+async fn write(writer: &mut Writer, buffer: &mut BytesMut, needs_flush: &mut bool) -> io::Result<()> {
+    if *needs_flush {
+        let flushed = writer.flush().await;
+        *needs_flush = false;
+        return flushed;
+    }
     // `write_buf` would use `writev`, which costs more than `send`.
     match writer.write(buffer).await? {
         0 => return Err(io::ErrorKind::WriteZero.into()),
         written => buffer.advance(written),
     }
     shrink(buffer);
+    *needs_flush = poll_fn(|context| Poll::Ready(pin!(writer.flush()).poll(context))).await?.is_pending();
     Ok(())
 }
 

@@ -13,9 +13,10 @@ use std::{
     path::Path,
 };
 
-use pontoon_clerk::transport::{Reader, Writer};
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
+
+use super::handshake::Incoming;
 
 /// Number of connections that may wait to be accepted. The system may allow fewer.
 const BACKLOG: u16 = 4096;
@@ -90,24 +91,24 @@ impl Listener {
 }
 
 impl Acceptor {
-    pub(super) async fn accept(&self) -> io::Result<(Reader, Writer)> {
+    pub(super) async fn accept(&self) -> io::Result<Incoming> {
         Ok(match self {
-            Acceptor::Tcp(listener) => split_tcp(listener.accept().await?.0),
-            Acceptor::Unix(listener) => split_unix(listener.accept().await?.0),
+            Acceptor::Tcp(listener) => Incoming::Tcp(listener.accept().await?.0),
+            Acceptor::Unix(listener) => Incoming::Unix(listener.accept().await?.0),
         })
     }
 
     /// Stops listening and returns the connections still in the accept queue, which would otherwise
     /// be reset.
-    pub(super) fn close(self) -> Vec<(Reader, Writer)> {
+    pub(super) fn close(self) -> Vec<Incoming> {
         // The runtime may not know of the latest ones yet.
         let accept = |listener: SockRef<'_>| {
             let (socket, _) = listener.accept().ok()?;
             socket.set_nonblocking(true).ok().map(|()| socket)
         };
         let next = || match &self {
-            Acceptor::Tcp(own) => TcpStream::from_std(accept(own.into())?.into()).ok().map(split_tcp),
-            Acceptor::Unix(own) => UnixStream::from_std(accept(own.into())?.into()).ok().map(split_unix),
+            Acceptor::Tcp(own) => TcpStream::from_std(accept(own.into())?.into()).ok().map(Incoming::Tcp),
+            Acceptor::Unix(own) => UnixStream::from_std(accept(own.into())?.into()).ok().map(Incoming::Unix),
         };
         iter::from_fn(next).take(BACKLOG.into()).collect()
     }
@@ -150,16 +151,4 @@ fn bind_path(path: &Path, replaces: bool) -> io::Result<unix::net::UnixListener>
     let listener = unix::net::UnixListener::bind(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
     Ok(listener)
-}
-
-fn split_tcp(stream: TcpStream) -> (Reader, Writer) {
-    // An error means that the client is gone, which the first read shows.
-    drop(pontoon_net::set_client_options(&stream));
-    let (reader, writer) = stream.into_split();
-    (Box::new(reader), Box::new(writer))
-}
-
-fn split_unix(stream: UnixStream) -> (Reader, Writer) {
-    let (reader, writer) = stream.into_split();
-    (Box::new(reader), Box::new(writer))
 }

@@ -66,6 +66,14 @@ impl Router {
         self.shards().find_map(|shard| self.problem_of(shard, now))
     }
 
+    /// Explains why no shard is available, if none is. A long write doesn't count, because it
+    /// delays every proxy alike and ends by itself.
+    pub(crate) fn outage(&self, now: Duration) -> Option<String> {
+        let is_available =
+            |shard: &Shard| shard.problem(now).is_none() || shard.is_blocked_by_long_write(now);
+        if self.shards().any(is_available) { None } else { self.problem(now) }
+    }
+
     /// Explains why requests to this shard are failing, if they are.
     pub(crate) fn problem_of(&self, shard: &Shard, now: Duration) -> Option<String> {
         let problem = shard.problem(now).or_else(|| {
@@ -94,7 +102,8 @@ impl Router {
     /// connected clients and their memory use.
     pub fn metrics(&self, now: Duration, clients: usize, memory_bytes: usize) -> String {
         let mut registry = Registry::with_prefix("pontoon_proxy");
-        let mut family = |name: &str, help: &str, samples| register(&mut registry, name, help, samples);
+        let mut family =
+            |name: &str, help: &str, samples| register_metric(&mut registry, name, help, samples);
         let route = |shard: &Shard| {
             let (server, cluster) = (shard.server()?, self.cluster_id()?);
             let mut labels = vec![
@@ -180,7 +189,7 @@ impl Router {
 }
 
 /// Adds a counter if the name ends with `_total`, and otherwise a gauge.
-fn register(registry: &mut Registry, name: &str, help: &str, samples: Vec<(Labels, u64)>) {
+pub(crate) fn register_metric(registry: &mut Registry, name: &str, help: &str, samples: Vec<(Labels, u64)>) {
     if let Some(name) = name.strip_suffix("_total") {
         let counters = Family::<Labels, Counter>::default();
         for (labels, value) in samples {

@@ -1,0 +1,95 @@
+//! A proxy that other machines share: TLS on its port, and health checks for a load balancer.
+
+use std::{
+    fs,
+    io::{self, Read, Write},
+    net::TcpStream,
+    thread,
+    time::Duration,
+};
+
+use nix::sys::signal::Signal;
+use pontoon_net::tls;
+use pontoon_resp::Reply;
+use rustls::{ClientConnection, StreamOwned};
+
+use crate::support::{Cluster, free_port, http_get, proxy::Proxy, wait_until, write_certificate};
+
+type Client = StreamOwned<ClientConnection, TcpStream>;
+
+/// Connects with a self-signed certificate as the CA. With a `key`, the client presents it too.
+fn connect(proxy: &Proxy, certificate: &str, key: Option<&str>) -> Client {
+    let pem = fs::read(certificate).unwrap();
+    let own =
+        key.map(|key| (tls::certificates(&pem).unwrap(), tls::private_key(&fs::read(key).unwrap()).unwrap()));
+    let config = tls::client_config(tls::trust_store(&pem).unwrap(), own).unwrap();
+    let socket = TcpStream::connect(&proxy.address).unwrap();
+    socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+    StreamOwned::new(
+        ClientConnection::new(config, tls::server_name(&proxy.address).unwrap()).unwrap(),
+        socket,
+    )
+}
+
+fn ask(client: &mut Client, request: &str, expected: &str) -> io::Result<()> {
+    client.write_all(format!("{request}\r\n").as_bytes())?;
+    let mut reply = vec![0; expected.len()];
+    // A slow reader keeps the socket full, so that the end of a long reply stays in the TLS buffer.
+    for part in reply.chunks_mut(16 << 10) {
+        client.read_exact(part)?;
+        thread::sleep(Duration::from_millis(1));
+    }
+    assert!(reply == expected.as_bytes(), "{request}: {:.80}", String::from_utf8_lossy(&reply));
+    Ok(())
+}
+
+#[test]
+fn a_tls_client_of_the_proxy_survives_a_failover() {
+    let mut cluster = Cluster::start(3, &[]);
+    let [certificate, key] = write_certificate(&cluster.path(""), "127.0.0.1");
+    let mut proxy = Proxy::start(&cluster, &["--listen-cert-file", &certificate, "--listen-key-file", &key]);
+    let mut client = connect(&proxy, &certificate, None);
+    ask(&mut client, "INCR counter", ":1\r\n").unwrap();
+    cluster.kill(cluster.await_leader());
+    ask(&mut client, "INCR counter", ":2\r\n").unwrap();
+
+    let value = "v".repeat(100_000);
+    assert_eq!(proxy.connect().call(&["SET", "k", &value]), Reply::Ok, "a local client needs no TLS");
+    let replies = format!("$100000\r\n{value}\r\n").repeat(80);
+    ask(&mut client, &["GET k"; 80].join("\r\n"), &replies).unwrap();
+
+    write_certificate(&cluster.path(""), "127.0.0.1");
+    wait_until("the renewal", || ask(&mut connect(&proxy, &certificate, None), "PING", "+PONG\r\n").is_ok());
+    ask(&mut client, "INCR counter", ":3\r\n").unwrap();
+    assert!(proxy.stop().success());
+    assert_eq!(client.read_to_end(&mut Vec::new()).expect("a drain ends TLS cleanly"), 0);
+}
+
+#[test]
+fn the_proxy_can_require_client_certificates() {
+    let (cluster, admin) = (Cluster::start(1, &[]), free_port());
+    let [certificate, key] = write_certificate(&cluster.path(""), "127.0.0.1");
+    let files = ["--listen-cert-file", &certificate, "--listen-key-file", &key];
+    let others = ["--listen-ca-cert-file", &certificate, "--admin-listen", &format!("127.0.0.1:{admin}")];
+    let proxy = Proxy::start(&cluster, &[files, others].concat());
+    assert!(proxy.connect().error_of("INCR counter").contains("needs TLS"));
+    ask(&mut connect(&proxy, &certificate, None), "INCR counter", ":1\r\n").unwrap_err();
+    ask(&mut connect(&proxy, &certificate, Some(&key)), "INCR counter", ":1\r\n").unwrap();
+    let (_, metrics) = http_get(admin, "/metrics");
+    for name in ["\npontoon_certificate_expiry", "\npontoon_client_certificate_expiry"] {
+        assert!(metrics.contains(name), "{metrics}");
+    }
+}
+
+#[test]
+fn a_proxy_is_ready_only_while_it_should_get_new_clients() {
+    let (mut cluster, admin) = (Cluster::stopped(1, 1, &[]), free_port());
+    let proxy =
+        Proxy::start(&cluster, &["--drain-time", "10m", "--admin-listen", &format!("127.0.0.1:{admin}")]);
+    assert_eq!(["/livez", "/readyz"].map(|path| http_get(admin, path).0), [200, 503]);
+    cluster.restart(1);
+    wait_until("the proxy is ready", || http_get(admin, "/readyz").0 == 200);
+    proxy.process.signal(Signal::SIGTERM);
+    wait_until("the proxy leaves", || http_get(admin, "/readyz") == (503, "this proxy is stopping\n".into()));
+    assert_eq!(proxy.connect().ask("INCR counter"), Reply::Integer(1));
+}
