@@ -49,6 +49,24 @@ existingSecret: ""
 tls:
   # A Secret with the keys tls.crt, tls.key and ca.crt, as created by cert-manager. Clients must then use TLS.
   existingSecret: ""
+  # A Secret with a client certificate from the same CA (tls.crt and tls.key), for the chart's own jobs and proxies.
+  # If you set this, the servers and the shared proxy require a certificate from every client.
+  clientSecret: ""
+
+# A shared proxy at RELEASE-proxy:6379, for applications that can't have a sidecar: docs/proxy.md#a-shared-proxy
+proxy:
+  enabled: false
+  replicas: 2
+  # A Secret with tls.crt and tls.key for the proxy's Service name. Default: tls.existingSecret.
+  tlsSecret: ""
+  # ClientIP keeps a pod's connections on one proxy. None spreads them over all proxies.
+  sessionAffinity: ClientIP
+  # Additional `pontoon proxy` settings: { PONTOON_PROXY_SPLIT_COMMANDS: true }
+  env: {}
+  # A proxy uses at most one core, and by default up to 1 GiB for requests and replies.
+  resources:
+    requests: { cpu: 100m, memory: 128Mi }
+    limits: { memory: 1536Mi }
 
 # required: servers of the same shard never share a node.
 # preferred: they may share one if there are too few nodes, as on a laptop.
@@ -70,7 +88,7 @@ podSecurityContext:
 stop:
   # Before stopping, a server waits up to this long for all servers to be reachable, caught up and voting.
   waitSeconds: 60
-  # It then fails its readiness probe but keeps serving for this long.
+  # It then fails its readiness probe but keeps serving for this long, as does a shared proxy.
   drainSeconds: 5
 
 # Delay between servers during a rolling restart, because DNS may cache a pod's old address for this long.

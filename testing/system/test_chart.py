@@ -15,6 +15,7 @@ pytestmark = pytest.mark.tools("deployment")
 OPTIONS = [
     "settings.db1-bytes-max=1GiB,settings.db1-eviction=allkeys,settings.sessions-max=1000000",
     "tls.existingSecret=tls,backup.enabled=true,serviceMonitor.enabled=true,example.enabled=true,env.PONTOON_SESSIONS_MAX=1000000",
+    "proxy.enabled=true,proxy.tlsSecret=front,proxy.env.PONTOON_PROXY_SPLIT_COMMANDS=true,tls.clientSecret=client",
     "existingSecret=own,antiAffinity=preferred,storage.className=fast,backup.existingClaim=own,priorityClassName=high",
     "shards={4096,8192},pins={1:0,2:8192},acceptReordering=true,archive.url=s3://backups/orders,archive.existingSecret=s3,archive.serviceAccountName=own,archive.env.AWS_REGION=here",
 ]
@@ -40,6 +41,15 @@ def test_deployment_files():
     assert f"appVersion: {version}" in Path(CHART, "Chart.yaml").read_text().splitlines()
     compiler = tomllib.loads(Path("rust-toolchain.toml").read_text())["toolchain"]["channel"]
     assert f"\nFROM rust:{compiler}-" in Path("Containerfile").read_text()
+
+
+def test_shared_proxy_requires_certificates_if_servers_do():
+    render = [TOOLS / "deployment/bin/helm", "template", "pontoon", CHART, "--set", "tls.existingSecret=tls"]
+    assert "pontoon-proxy" not in run(*render)
+    for secret in "", "client":
+        text = run(*render, "--set", f"proxy.enabled=true,tls.clientSecret={secret}")
+        assert ("PONTOON_TLS_CA_CERT_FILE" in text) == ("PONTOON_PROXY_LISTEN_CA_CERT_FILE" in text) == bool(secret)
+    assert_refused("needs tls.clientSecret", *render, "--set", "proxy.enabled=true,env.PONTOON_TLS_CA_CERT_FILE=/secrets/ca.crt")
 
 
 @pytest.mark.priority

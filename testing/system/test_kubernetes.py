@@ -7,6 +7,9 @@ import base64
 import os
 import re
 import secrets
+import signal
+import subprocess
+import sys
 import urllib.request
 from datetime import datetime
 from pathlib import Path
@@ -20,6 +23,7 @@ from control_plane import CHART, get, kubectl
 from machine import ADDRESS, TOOLS, WAIT_SECONDS_MAX, WORK, Load, attempt, keys, members, run, spawn, step, succeeds, wait_for
 
 OPTIONS = "tls.existingSecret=tls,backup.enabled=true,serviceMonitor.enabled=true,example.enabled=true,env.PONTOON_SESSIONS_MAX=1000000"
+SHARED_PROXY = "pontoon-proxy.default.svc.cluster.local"
 ARCHIVE = "s3://backups/orders"
 # All pods share one node.
 SMALL = "antiAffinity=preferred,resources.requests.cpu=100m,resources.requests.memory=256Mi"
@@ -136,7 +140,7 @@ def start_s3():
 def create_certificates():
     new = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes"]
     run(*new, "-subj", "/CN=authority", "-keyout", "ca.key", "-out", "ca.crt", cwd=WORK)
-    names = "subjectAltName=DNS:*.pontoon-servers.default.svc.cluster.local,DNS:pontoon.default.svc.cluster.local"
+    names = f"subjectAltName=DNS:*.pontoon-servers.default.svc.cluster.local,DNS:{SHARED_PROXY},DNS:pontoon.default.svc.cluster.local"
     extensions = ["-addext", names, "-addext", "basicConstraints=CA:FALSE"]
     run(*new, "-subj", "/CN=pontoon", *extensions, "-CA", "ca.crt", "-CAkey", "ca.key", "-keyout", "tls.key", "-out", "tls.crt", cwd=WORK)
     kubectl("create", "secret", "generic", "tls", *(f"--from-file={WORK / file}" for file in ("ca.crt", "tls.crt", "tls.key")))
@@ -375,5 +379,39 @@ def test_kubernetes(pontoon):
     with_one_shard()
     with_two_shards()
     change_settings()
+    node.save_logs()
+    machine.check_panics()
+
+
+@pytest.mark.nightly
+@pytest.mark.containers
+@pytest.mark.tools("deployment", "docker")
+@machine.prepared(node.save_logs)
+def test_shared_proxy(pontoon):
+    step("the chart starts with a shared proxy")
+    control_plane.start()
+    node.start(pontoon)
+    create_certificates()
+    run("helm", "install", "pontoon", CHART, "--set", f"{SMALL},tls.existingSecret=tls,proxy.enabled=true")
+    await_servers(pods())
+    kubectl("rollout", "status", "deployment/pontoon-proxy", TIMEOUT)
+    service = kubectl("exec", "pontoon-0", "--", "getent", "ahostsv4", SHARED_PROXY).split()[0]
+    password = base64.b64decode(get("secret/pontoon")["data"]["password"]).decode()
+    command = [sys.executable, "-B", "testing/system/deployment/counter.py", SHARED_PROXY, service, WORK / "ca.crt"]
+    counter = spawn("counter", command, env=os.environ | {"REDISCLI_AUTH": password}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    assert counter.stdout.readline() == "writing\n"
+
+    step("the leader is killed")
+    run(*cli(), "transfer-leader", 2, TIMEOUT)
+    os.kill(node.process_of("pontoon-1"), signal.SIGKILL)
+    run(*cli(), "wait", TIMEOUT)
+    for workload in "deployment/pontoon-proxy", "statefulset/pontoon":
+        step(f"a rolling restart of {workload}")
+        kubectl("rollout", "restart", workload)
+        kubectl("rollout", "status", workload, TIMEOUT)
+    count, reconnects = map(int, counter.communicate(timeout=WAIT_SECONDS_MAX)[0].split())
+    step(f"  {count} increments, {reconnects} reconnects")
+    assert reconnects in (1, 2), "only the restarts of the two proxies may close the connection"
+    assert int(run(*cli(), "get", "counter", TIMEOUT)) == count
     node.save_logs()
     machine.check_panics()

@@ -109,6 +109,13 @@ env:
     valueFrom:
       configMapKeyRef: { name: {{ include "pontoon.name" . }}, key: servers }
   - { name: PONTOON_PASSWORD_FILE, value: /secrets/password }
+  {{- if .Values.tls.existingSecret }}
+  - { name: PONTOON_CA_CERT_FILE, value: /secrets/ca.crt }
+  {{- end }}
+  {{- if .Values.tls.clientSecret }}
+  - { name: PONTOON_CERT_FILE, value: /secrets/client.crt }
+  - { name: PONTOON_KEY_FILE, value: /secrets/client.key }
+  {{- end }}
 {{- end }}
 
 {{/* The volume for /secrets. Takes a list: the context, and whether the pod is a server. Only servers get the cluster secret and TLS key. */}}
@@ -135,6 +142,13 @@ projected:
           - { key: tls.crt, path: tls.crt }
           - { key: tls.key, path: tls.key }
           {{- end }}
+    {{- end }}
+    {{- with $root.Values.tls.clientSecret }}
+    - secret:
+        name: {{ . }}
+        items:
+          - { key: tls.crt, path: client.crt }
+          - { key: tls.key, path: client.key }
     {{- end }}
 {{- end }}
 
@@ -168,9 +182,6 @@ spec:
         - name: {{ .name }}
           args: {{ toJson .args }}
           {{- include "pontoon.container" $root | nindent 10 }}
-            {{- if $root.Values.tls.existingSecret }}
-            - { name: PONTOON_CA_CERT_FILE, value: /secrets/ca.crt }
-            {{- end }}
           volumeMounts:
             - { name: secrets, mountPath: /secrets, readOnly: true }
         {{- end }}

@@ -26,9 +26,6 @@ spec:
           args: [archive, {{ .Values.archive.url | quote }}, --retention, {{ .Values.archive.retention | quote }}]
           {{- include "pontoon.container" . | nindent 10 }}
             - { name: TMPDIR, value: /spool }
-            {{- if .Values.tls.existingSecret }}
-            - { name: PONTOON_CA_CERT_FILE, value: /secrets/ca.crt }
-            {{- end }}
             {{- range $name, $value := .Values.archive.env }}
             - { name: {{ $name }}, value: {{ $value | quote }} }
             {{- end }}

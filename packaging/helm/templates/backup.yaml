@@ -25,9 +25,6 @@ spec:
             - name: backup
               args: [backup, /backups, --keep, {{ .Values.backup.keep | quote }}]
               {{- include "pontoon.container" . | nindent 14 }}
-                {{- if .Values.tls.existingSecret }}
-                - { name: PONTOON_CA_CERT_FILE, value: /secrets/ca.crt }
-                {{- end }}
               volumeMounts:
                 - { name: backups, mountPath: /backups }
                 - { name: secrets, mountPath: /secrets, readOnly: true }

@@ -19,7 +19,7 @@ spec:
         - name: proxy
           # This makes it a sidecar, which starts before the application and stops after it.
           restartPolicy: Always
-          args: [proxy, --listen, "127.0.0.1:6379"{{ if .Values.tls.existingSecret }}, --tls-ca-cert-file, /secrets/ca.crt{{ end }}]
+          args: [proxy, --listen, "127.0.0.1:6379"]
           {{- include "pontoon.container" . | nindent 10 }}
           # The application starts after a request has passed through the proxy.
           startupProbe:

@@ -8,8 +8,11 @@
 {{- if .Values.tls.existingSecret }}
 {{- $env = merge $env (dict
   "PONTOON_TLS_CERT_FILE" "/secrets/tls.crt"
-  "PONTOON_TLS_KEY_FILE" "/secrets/tls.key"
-  "PONTOON_CA_CERT_FILE" "/secrets/ca.crt") }}
+  "PONTOON_TLS_KEY_FILE" "/secrets/tls.key") }}
+{{- end }}
+{{- if .Values.tls.clientSecret }}
+{{- if not .Values.tls.existingSecret }}{{ fail "tls.clientSecret needs tls.existingSecret" }}{{ end }}
+{{- $env = set $env "PONTOON_TLS_CA_CERT_FILE" "/secrets/ca.crt" }}
 {{- end }}
 {{- range $shard := include "pontoon.shards" . | fromJsonArray }}
 {{- $labels := include "pontoon.shardLabels" (list $ $shard) }}
