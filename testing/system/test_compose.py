@@ -94,6 +94,12 @@ def test_compose(pontoon):
     save_logs()
     machine.check_panics()
 
+    step("the cluster is rebuilt from server 3")
+    runbook = (ROOT / "docs/operations/recover.md").read_text().split("## With Docker Compose")[1]
+    run("sh", "-ec", re.search(r"```sh\n(.*?)```", runbook, re.DOTALL)[1], input="")
+    assert min(members(PONTOON, len(SERVERS)).values()) == 5
+    assert greeting() == "hello"
+
     step("the data outlives the containers")
     perform("Stop, and keep")
     compose("up", "--detach", "--wait")

@@ -266,9 +266,8 @@ def recover():
     lose_volumes("pontoon-0", "pontoon-1")
     await_line("pontoon-0", "this member has no leader")
     delete_servers()
-    kubectl("delete", "pvc", "data-pontoon-0", "data-pontoon-1")
     run_example("recover")
-    kubectl("delete", "pvc", "data-pontoon-2")
+    kubectl("delete", "pvc", "data-pontoon-0", "data-pontoon-1")
     upgrade()
     await_servers(pods())
     assert greeting() == "after the backup"

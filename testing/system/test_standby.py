@@ -66,8 +66,7 @@ class Regions(ClusterOnMachines):
         self.environment["PONTOON_SECRET"] = os.urandom(16).hex()
         for server, slots in zip(standbys, ["0-8191", "8192-16383"]):
             data = self.directory / str(server)
-            old = data.rename(f"{data}.old")
-            run(self.binary, "recover", old, "--data", data, "--accept-loss", *(["--slots", slots] if len(standbys) > 1 else []))
+            run(self.binary, "recover", data, "--accept-loss", *(["--slots", slots] if len(standbys) > 1 else []))
             self.start(server)
         for server in standbys:
             self.leader([server])

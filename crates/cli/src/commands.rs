@@ -14,6 +14,7 @@ pub mod meet;
 pub mod metadata;
 pub mod pins;
 pub mod proxy;
+pub mod recover;
 pub mod reference;
 pub mod serve;
 pub mod settings;

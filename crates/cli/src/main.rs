@@ -27,8 +27,8 @@ use std::{
 
 use args::Command;
 use commands::{
-    archive, backup, cert, client, cluster, containers, diagnosis, directories, meet, pins, proxy, reference,
-    serve, settings, split, status, wait,
+    archive, backup, cert, client, cluster, containers, diagnosis, directories, meet, pins, proxy, recover,
+    reference, serve, settings, split, status, wait,
 };
 use nix::sys::stat::{Mode, umask};
 use process::{allocator, panics};
@@ -84,8 +84,8 @@ fn main() -> ExitCode {
         Command::Copy(args) => pontoon_migrate::copy::run(&args),
         Command::Compare(args) => pontoon_migrate::compare::run(args),
         Command::Export(args) => pontoon_migrate::export::run(args, pontoon_server::GROUP),
-        Command::Recover(args) => directories::recover(args),
-        Command::Inspect(args) => directories::inspect(args),
+        Command::Recover(args) => recover::run(args),
+        Command::Inspect(args) => recover::inspect(args),
         Command::Completions(args) => reference::completions(args),
         Command::Man(args) => reference::man(args),
     };

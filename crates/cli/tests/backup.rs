@@ -345,3 +345,14 @@ fn a_backup_from_mixed_clusters_requires_a_cluster_id() {
     wait_until("it has made the backup", || knows_of_a_backup(&mut own.connect(1)));
     assert!(!knows_of_a_backup(&mut other.connect(1)));
 }
+
+#[test]
+fn a_spare_does_not_count_toward_a_surviving_quorum() {
+    let mut cluster = Cluster::start_some(3, 4, &[]);
+    cluster.join(4);
+    cluster.await_caught_up(4);
+    cluster.run(&["wait", "--timeout", "1m"]).expect(0, &[]);
+    (2..=4).for_each(|id| cluster.kill(id));
+    let error = fail(&["recover", cluster.data(4).to_str().unwrap(), "--accept-loss"]);
+    assert!(error.contains("recover one of them instead"), "{error}");
+}

@@ -131,11 +131,18 @@ fn a_request_that_stops_all_servers_is_skipped() {
         let [from, to] = ["data", "old"].map(|name| cluster.directory.path().join(format!("{name}-{id}")));
         fs::rename(from, to).unwrap();
     }
-    let recover = format!("recover old-{newest} --data data-1 --accept-loss");
-    expect(&cluster, &recover, false, &format!("--skip {request}"));
+    fs::rename(cluster.path(&format!("old-{newest}")), cluster.data(1)).unwrap();
+    expect(&cluster, "recover data-1", false, "last write is from 20");
+    let recover = "recover data-1 --accept-loss";
+    expect(&cluster, &format!("{recover} --again"), false, "omit --again");
+    expect(&cluster, recover, false, &format!("--skip {request}"));
     expect(&cluster, &format!("{recover} --skip 1:0"), false, "has already executed request");
     expect(&cluster, &format!("{recover} --skip 999999:0"), false, "has no request");
     expect(&cluster, &format!("{recover} --skip {request}"), true, "EVAL \"poison\"");
+    expect(&cluster, recover, false, "has already been recovered");
+    expect(&cluster, &format!("{recover} --again"), false, &format!("--skip {request}"));
+    expect(&cluster, "serve --data data-1", false, "`pontoon recover` was interrupted");
+    expect(&cluster, &format!("{recover} --again --skip {request}"), true, "data-1/before-recovery");
     begin(&mut cluster);
     let values = cluster.connect(3).call(&["MGET", "counter", "before", "good"]);
     assert_eq!(values, Reply::Array(vec![bulk("20"), bulk("1"), bulk(&"v".repeat(10_000))]));

@@ -8,6 +8,7 @@
 //! unique to that log. On first startup, the server syncs the secret to `log/`, then writes
 //! `identity`, and only then opens the log.
 
+mod in_place;
 mod progress;
 mod running;
 mod unfinished;
@@ -25,6 +26,7 @@ use pontoon_kv::{DirectoryId, GroupId, NodeId};
 
 pub(crate) use self::unfinished::UnfinishedDirectory;
 pub use self::{
+    in_place::{BEFORE_RECOVERY, InPlace},
     progress::{Progress, ProgressFile},
     running::RunMark,
 };
@@ -104,6 +106,23 @@ pub enum DirectoryError {
         .0.display()
     )]
     Unfinished(PathBuf),
+    /// A recovery in place was interrupted while it was swapping the files.
+    #[error(
+        "the data directory {} is incomplete, because `pontoon recover` was interrupted: the old data is \
+         intact, so run that command again",
+        .0.display()
+    )]
+    HalfRecovered(PathBuf),
+    /// The directory still has the old files from a completed recovery.
+    #[error(
+        "nothing was done, because {path} has already been recovered. To recover its current data, delete \
+         {path}/{BEFORE_RECOVERY} first. To repeat the earlier recovery and lose all writes since, add --again",
+        path = .0.display()
+    )]
+    Recovered(PathBuf),
+    /// There are no old files from which to repeat a recovery.
+    #[error("nothing was done, because {} has no files from before a recovery: omit --again", .0.display())]
+    NotRecovered(PathBuf),
     /// The directory belongs to a different server.
     #[error(
         "the data directory {} belongs to server {found}, not to server {wanted}: start this server with its own directory (--data) \
@@ -190,6 +209,10 @@ const MAGIC: &[u8; 8] = b"PNTNIDNT";
 const IDENTITY: &str = "identity";
 pub(crate) const LOG: &str = "log";
 const STATE: &str = "state";
+const PROGRESS: &str = "progress";
+const RUNNING: &str = "running";
+/// Prefix of the subdirectories to which operators move obsolete data, without leaving the volume.
+const SET_ASIDE: &[u8] = b"old.";
 
 /// The server that a data directory belongs to. Written on first startup and never changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -299,6 +322,9 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DirectoryError> {
         return Err(DirectoryError::NotADirectory(path.to_owned()));
     }
     let identity = path.join(IDENTITY);
+    if path.join(in_place::MOVING).exists() || path.join(BEFORE_RECOVERY).exists() && !identity.exists() {
+        return Err(DirectoryError::HalfRecovered(path.to_owned()));
+    }
     let bytes = match fs::read(&identity) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -344,8 +370,8 @@ pub(crate) fn check(path: &Path, wanted: &Owner) -> Result<Option<DirectoryId>, 
     }
 }
 
-/// Whether the directory is empty, ignoring `lost+found` and leftovers from an interrupted first
-/// startup.
+/// Whether the directory is empty, ignoring `lost+found`, data that was [set aside](SET_ASIDE), and
+/// leftovers from an interrupted first startup.
 fn is_fresh(path: &Path) -> Result<bool, DirectoryError> {
     let log = path.join(LOG);
     Ok(holds_only(path, &[disk::LOCK, "lost+found", LOG], IDENTITY)?
@@ -358,7 +384,8 @@ fn holds_only(path: &Path, names: &[&str], replaced: &str) -> Result<bool, Direc
     let temporary = Path::new(replaced).with_extension(disk::TEMPORARY);
     for entry in fs::read_dir(path).map_err(failed(path))? {
         let name = entry.map_err(failed(path))?.file_name();
-        if name != *temporary && names.iter().all(|known| name != *known) {
+        let is_set_aside = name.as_encoded_bytes().starts_with(SET_ASIDE);
+        if !is_set_aside && name != *temporary && names.iter().all(|known| name != *known) {
             return Ok(false);
         }
     }

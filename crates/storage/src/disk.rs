@@ -59,6 +59,15 @@ pub(crate) fn free_bytes(directory: &Path) -> io::Result<u64> {
     Ok(u64::from(disk.blocks_available()) * disk.fragment_size())
 }
 
+/// Returns the total size of the files in a directory and its subdirectories.
+pub(crate) fn used_bytes(directory: &Path) -> io::Result<u64> {
+    let bytes = |entry: fs::DirEntry| match entry.metadata()? {
+        found if found.is_dir() => used_bytes(&entry.path()),
+        found => Ok(found.len()),
+    };
+    fs::read_dir(directory)?.map(|entry| bytes(entry?)).sum()
+}
+
 /// Whether an error means that this machine has run out of disk space, memory or open files.
 pub fn has_run_out(error: &io::Error) -> bool {
     const ENFILE: i32 = 23;

@@ -4,7 +4,7 @@
 //! cluster's name, but the member gets a previously unused id. Since the initial members are part
 //! of a cluster's identity, servers from the old and new clusters reject each other.
 //!
-//! The source backup or directory is never modified, so a failed attempt is safe to retry.
+//! The source files are never modified, so a failed attempt is safe to retry.
 
 use std::{
     io::Read,
@@ -28,7 +28,7 @@ use pontoon_resp::cluster::{Pins, SlotRange};
 use crate::{
     DirectoryError, Log, LogOptions, Owner, StateOptions, StateStore, WriteError,
     backup::{self, BackupReader},
-    directory::UnfinishedDirectory,
+    directory::{InPlace, UnfinishedDirectory},
     log,
     state::{self, Notice, StageError},
     stopped::StoppedServer,
@@ -36,6 +36,9 @@ use crate::{
 
 /// Approximate size of the key-value pairs that are copied at a time.
 const PAIRS_BYTES: usize = 256 << 10;
+
+/// Space that a recovery needs besides the data, for the new log and the state's manifests.
+const SPARE_BYTES: u64 = 16 << 20;
 
 /// Why the new data directory couldn't be created. Partially written files are removed.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +64,18 @@ pub enum Error {
     /// The server being recovered has neither state nor log entries.
     #[error("the old server has received no data yet: recover a different server")]
     NoData,
+    /// The destination's volume has no room for a copy of the data.
+    #[error(
+        "nothing was recovered, because the new copy of the data needs about {} MiB, and only {} MiB are \
+         free: enlarge the volume, or recover to another one with --data",
+        needed_bytes.div_ceil(1 << 20), free_bytes >> 20
+    )]
+    NoSpace {
+        /// The estimated size of the new files.
+        needed_bytes: u64,
+        /// The free space on the destination's volume.
+        free_bytes: u64,
+    },
     /// The caller rejected the state because it contains corrupt keys.
     #[error(
         "nothing was restored, because keys are corrupt: use another backup, or add --accept-corruption \
@@ -227,6 +242,15 @@ fn blame_backup(error: StoreError) -> Error {
     }
 }
 
+/// Where a recovery puts the new server's files.
+#[derive(Debug)]
+pub enum Target<'a> {
+    /// A new or empty directory.
+    Empty(&'a Path),
+    /// The survivor's own directory.
+    InPlace(InPlace),
+}
+
 /// Bootstraps a cluster from a surviving server's data, after a permanent loss of quorum.
 ///
 /// The whole log is applied, except for membership changes, because entries past the server's
@@ -235,31 +259,37 @@ fn blame_backup(error: StoreError) -> Error {
 ///
 /// # Errors
 ///
-/// Fails if the server's data is missing, can't be read or applied, or belongs to another shard, or
-/// under the same conditions as [`create`].
+/// Fails if the server's data is missing, can't be read or applied, or belongs to another shard, if
+/// the target lacks space, or under the same conditions as [`create`].
 pub fn recover(
-    survivor: &StoppedServer,
+    survivor: StoppedServer,
     slots: Option<SlotRange>,
     pins: Option<Pins>,
-    data: &Path,
+    target: Target<'_>,
     group: GroupId,
 ) -> Result<InitialMember, Error> {
     if survivor.last().1 == Index(0) {
         return Err(Error::NoData);
     }
-    let new = NewCluster::create(data, group)?;
+    let new = match target {
+        Target::Empty(data) => NewCluster::create(data, group)?,
+        Target::InPlace(old) => NewCluster::within(UnfinishedDirectory::replacing(old)?, group),
+    };
+    let (needed_bytes, free_bytes) = (survivor.data_bytes() + SPARE_BYTES, new.directory.free_bytes()?);
+    if free_bytes < needed_bytes {
+        return Err(Error::NoSpace { needed_bytes, free_bytes });
+    }
     let applied = &survivor.applied;
     let store = match survivor.has_state {
-        true => new.copy(applied.index, |write| copy_pairs(survivor, write))?,
+        true => new.copy(applied.index, |write| copy_pairs(&survivor, write))?,
         false => new.open_state()?,
     };
     let mut machine = Machine::open(store, applied.clone())?;
-    let later = survivor.log.entries_after((applied.index, applied.term)).unwrap_or_default();
     let without_membership = |entry: &Entry| match entry.membership() {
         Some(_) => Entry { data: Bytes::new(), ..entry.clone() },
         None => entry.clone(),
     };
-    let mut entries: &[Entry] = &later.iter().map(without_membership).collect::<Vec<_>>();
+    let mut entries: &[Entry] = &survivor.unapplied().iter().map(without_membership).collect::<Vec<_>>();
     while !entries.is_empty() {
         machine.apply(entries)?;
         let next = entries.partition_point(|entry| entry.index <= machine.applied().index);
@@ -268,7 +298,10 @@ pub fn recover(
     let has_other_shards = slots.unwrap_or(machine.members().slots) != SlotRange::ALL;
     let kept = if has_other_shards { machine.members().cluster.id } else { None };
     let last_ms = last_unix_ms(&machine)?;
-    new.begin(machine, survivor.owner.cluster.clone(), kept, slots, pins, last_ms)
+    let cluster = survivor.owner.cluster.clone();
+    // Its files may be about to move.
+    drop(survivor);
+    new.begin(machine, cluster, kept, slots, pins, last_ms)
 }
 
 fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<(), Error> {
@@ -304,18 +337,17 @@ struct NewCluster {
 
 impl NewCluster {
     fn create(data: &Path, group: GroupId) -> Result<NewCluster, Error> {
+        Ok(NewCluster::within(UnfinishedDirectory::create(data)?, group))
+    }
+
+    fn within(directory: UnfinishedDirectory, group: GroupId) -> NewCluster {
         let (sender, notices) = mpsc::channel();
         let sender = Mutex::new(sender);
         let notify = move |notice| {
             // After a failure nobody waits for notices.
             let _ = sender.lock().send(notice);
         };
-        Ok(NewCluster {
-            directory: UnfinishedDirectory::create(data)?,
-            group,
-            notices,
-            notify: Arc::new(notify),
-        })
+        NewCluster { directory, group, notices, notify: Arc::new(notify) }
     }
 
     fn open_state(&self) -> Result<StateStore, Error> {

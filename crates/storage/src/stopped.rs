@@ -2,7 +2,7 @@
 //!
 //! Opening the log or the state normally modifies it by truncating torn tails and removing leftover
 //! files. Both are therefore opened in a temporary directory, which has symlinks to the immutable
-//! files and copies of the rest.
+//! files and copies of the rest. It goes on the data's own volume if the system's has no room.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -13,15 +13,23 @@ use std::{
 };
 
 use pontoon_kv::{
-    Applied, ConfState, Findings, GroupId, Index, MemStore, Members, ProposalId, Reader, StoreError, Term,
+    Applied, Change, ClockState, ConfState, Entry, Findings, GroupId, Index, MemStore, Members, Proposal,
+    ProposalId, Proposals, Reader, StoreError, Term,
 };
 use tempfile::TempDir;
 
 use crate::{
-    DataDirectory, DirectoryError, Log, LogOptions, Owner, RestoredLog, directory, disk,
+    DataDirectory, DirectoryError, Log, LogOptions, Owner, RestoredLog,
+    directory::{self, InPlace},
+    disk,
     log::{self, ReadError},
     state::{self, view_stopped},
 };
+
+/// Room for the newest log files, which take about 32 MiB, and for the state's manifests.
+const SCRATCH_BYTES: u64 = 128 << 20;
+/// Name of the temporary directory if it's inside the data directory.
+const SCRATCH: &str = "scratch";
 
 /// The log and the state of a stopped server. The data directory is locked until this value is
 /// dropped.
@@ -36,8 +44,10 @@ pub struct StoppedServer {
     pub has_state: bool,
     /// Position of the last log entry that is applied to the state.
     pub applied: Applied,
-    _lock: Option<File>,
+    /// The size of the state's files.
+    state_bytes: u64,
     _scratch: TempDir,
+    _lock: Option<File>,
 }
 
 /// An error from inspecting a stopped server's data.
@@ -72,7 +82,7 @@ pub enum Error {
     /// The temporary copy couldn't be created.
     #[error("cannot use the temporary directory {}: {source}; set TMPDIR to another one", path.display())]
     Scratch {
-        /// The system's temporary directory.
+        /// The directory that was to hold the copy.
         path: PathBuf,
         /// The underlying error.
         source: io::Error,
@@ -97,6 +107,23 @@ impl StoppedServer {
     /// Returns an error if the directory has no data, is in use or corrupt, or the temporary
     /// directory can't be written.
     pub fn open(path: &Path, group: GroupId) -> Result<StoppedServer, Error> {
+        StoppedServer::open_with(path, group, || lock(path))
+    }
+
+    /// Like [`StoppedServer::open`], for the old files of a recovery in place.
+    ///
+    /// # Errors
+    ///
+    /// See [`StoppedServer::open`].
+    pub fn open_in_place(directory: &InPlace, group: GroupId) -> Result<StoppedServer, Error> {
+        StoppedServer::open_with(&directory.old_files(), group, || Ok(None))
+    }
+
+    fn open_with(
+        path: &Path,
+        group: GroupId,
+        lock: impl FnOnce() -> Result<Option<File>, DirectoryError>,
+    ) -> Result<StoppedServer, Error> {
         let owner = match DataDirectory::owner_of(path) {
             Ok(Some(owner)) => owner,
             Ok(None) | Err(DirectoryError::Foreign(_) | DirectoryError::NotADirectory(_)) => {
@@ -104,10 +131,11 @@ impl StoppedServer {
             }
             Err(error) => return Err(error.into()),
         };
-        let lock = lock(path)?;
+        let lock = lock()?;
         directory::check(path, &owner)?;
-        let scratch_failed = |source| Error::Scratch { path: std::env::temp_dir(), source };
-        let scratch = tempfile::Builder::new().prefix("pontoon-").tempdir().map_err(scratch_failed)?;
+        let scratch =
+            scratch(path).map_err(|source| Error::Scratch { path: std::env::temp_dir(), source })?;
+        let scratch_failed = |source| Error::Scratch { path: scratch.path().to_owned(), source };
         let log_copy = scratch.path().join("log");
         copy_log(&path.join(directory::LOG), &log_copy).map_err(scratch_failed)?;
         // Uses small files, because the log preallocates one that is never used here.
@@ -127,7 +155,19 @@ impl StoppedServer {
         if has_state || !log.is_blank() {
             log.check_continues(group, applied.index)?;
         }
-        Ok(StoppedServer { owner, log, state, has_state, applied, _lock: lock, _scratch: scratch })
+        let path = directory::state_path(path, group);
+        let state_bytes = if has_state { disk::used_bytes(&path) } else { Ok(0) };
+        let state_bytes = state_bytes.map_err(|source| DirectoryError::Io { path, source })?;
+        Ok(StoppedServer {
+            owner,
+            log,
+            state,
+            has_state,
+            applied,
+            state_bytes,
+            _lock: lock,
+            _scratch: scratch,
+        })
     }
 
     /// Position of the server's last entry. Either the log or the state can be ahead of the other.
@@ -137,14 +177,42 @@ impl StoppedServer {
         (term, index)
     }
 
+    /// Returns the Unix time of the last entry in milliseconds, or `None` if there is no entry.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the state can't be read.
+    pub fn last_unix_ms(&self) -> Result<Option<u64>, Error> {
+        let (mut clock, mut time) = (ClockState::load(&*self.state)?, self.applied.clock);
+        for entry in self.unapplied() {
+            time = time.max(entry.clock);
+            // Empty entries and membership changes contain no proposals.
+            for proposal in Proposals::decode(entry.data.clone()).unwrap_or_default() {
+                if let Proposal::Admin { change: Change::SetClock(corrected), .. } = proposal {
+                    clock = corrected;
+                }
+            }
+        }
+        Ok((time.0 > 0).then(|| clock.unix_ms(time)))
+    }
+
+    /// Estimates the disk space for a copy of the state with all entries applied.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.state_bytes + self.unapplied().iter().map(|entry| entry.data.len() as u64).sum::<u64>()
+    }
+
+    /// The log entries that follow the flushed state.
+    pub(crate) fn unapplied(&self) -> &[Entry] {
+        self.log.entries_after((self.applied.index, self.applied.term)).unwrap_or_default()
+    }
+
     /// Returns Raft's membership and the member records after the last entry.
     ///
     /// # Errors
     ///
     /// Returns an error if the member records or the entries after them can't be read.
     pub fn members(&self) -> Result<(ConfState, Arc<Members>), Error> {
-        let later = self.log.entries_after((self.applied.index, self.applied.term)).unwrap_or_default();
-        Ok(pontoon_kv::members_after(&*self.state, &self.applied, later)?)
+        Ok(pontoon_kv::members_after(&*self.state, &self.applied, self.unapplied())?)
     }
 
     /// Verifies the whole state. Returns its hash, as reported by `DEBUG DIGEST`, and any
@@ -169,6 +237,20 @@ impl StoppedServer {
         }
         let entry = self.log.entries.iter_mut().find(|entry| entry.index == id.index);
         entry.and_then(|entry| entry.skip(id.position)).ok_or(Error::NoRequest(id))
+    }
+}
+
+/// Creates a temporary directory, inside the locked data directory if the system's is nearly full
+/// or read-only.
+fn scratch(data: &Path) -> io::Result<TempDir> {
+    // A crash may have left it behind. If it can't be removed, it can't be created either.
+    let _ = fs::remove_dir_all(data.join(SCRATCH));
+    let in_system = || tempfile::Builder::new().prefix("pontoon-").tempdir();
+    let in_data = || tempfile::Builder::new().prefix(SCRATCH).rand_bytes(0).tempdir_in(data);
+    let room = |directory: &Path| disk::free_bytes(directory).unwrap_or(0).min(SCRATCH_BYTES);
+    match room(&std::env::temp_dir()) >= room(data) {
+        true => in_system().or_else(|error| in_data().map_err(|_| error)),
+        false => in_data().or_else(|_| in_system()),
     }
 }
 

@@ -10,7 +10,7 @@ use pontoon_kv::{
 use pontoon_storage::{
     DataDirectory, DirectoryError, Log, LogOptions, Owner, StateOptions, StateStore, StoppedServer,
     backup::{self, BackupReader, Header},
-    new_cluster::{self, InitialMember},
+    new_cluster::{self, InitialMember, Target},
 };
 
 use crate::common::{Directory, GROUP, Model, Rng, contents, files, flip, member::Member, state::open_with};
@@ -197,9 +197,8 @@ fn a_recovery_keeps_the_uncommitted_tail_and_changes_nothing() {
     assert_eq!(membership, ConfState::of_voters([NodeId(2), NodeId(9)]));
     assert!(members.get(NodeId(9)).is_some());
     assert_eq!(survivor.verify().expect("the state is readable").1, pontoon_kv::Findings::default());
-    let initial_member =
-        new_cluster::recover(&survivor, None, None, &new, GROUP).expect("the survivor is recovered");
-    drop(survivor);
+    let initial_member = new_cluster::recover(survivor, None, None, Target::Empty(&new), GROUP)
+        .expect("the survivor is recovered");
     assert!(files(&old) == before, "the old directory is as it was");
 
     assert_eq!((initial_member.owner.node, initial_member.applied.index), (NodeId(4), Index(last + 1)));
@@ -219,8 +218,8 @@ fn a_server_that_has_flushed_nothing_is_recovered_from_its_log() {
     drop(server);
     let survivor = StoppedServer::open(&old, GROUP).expect("the server has stopped");
     assert!(!survivor.has_state);
-    let initial_member =
-        new_cluster::recover(&survivor, None, None, &new, GROUP).expect("the survivor is recovered");
+    let initial_member = new_cluster::recover(survivor, None, None, Target::Empty(&new), GROUP)
+        .expect("the survivor is recovered");
     let (machine, _directory) = start(&new, &initial_member);
     let reply = machine.read(&Command::get("key-2")).expect("the state is readable");
     assert_eq!(reply, pontoon_kv::Reply::Bytes(value(2).into()));
@@ -237,6 +236,6 @@ fn a_server_without_its_first_snapshot_is_not_recovered() {
     drop(data);
     let standby = StoppedServer::open(&old, GROUP).expect("the server has stopped");
     assert!(standby.members().expect("the state is readable").1.is_empty());
-    let result = new_cluster::recover(&standby, None, None, &new, GROUP);
+    let result = new_cluster::recover(standby, None, None, Target::Empty(&new), GROUP);
     assert!(matches!(result, Err(new_cluster::Error::NoData)), "{result:?}");
 }

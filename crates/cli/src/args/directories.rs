@@ -133,28 +133,36 @@ pub struct RestoreArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Use this only if a majority of the servers is permanently lost, or if a request crashes every \
-server. In any other case, restart the other servers, which loses no data.
+Use this only if a majority of the servers is permanently lost, or if a request crashes or stalls \
+every server. In any other case, restart the other servers, which loses no data.
 
 The new cluster contains only the writes that this server received, so acknowledged writes may be \
 missing. If several servers survive, run `pontoon inspect` on each and choose the highest last term, \
-breaking ties by the highest last index. OLD is not modified.
+breaking ties by the highest last index. Without --accept-loss, the command only shows the time of \
+the last write and the requests that it would skip.
+
+The recovery needs space for a second copy of the data. It keeps the old files unmodified in \
+DIR/before-recovery, so you can rerun it after an interruption.
 
 This command also promotes a standby after the main region is lost. Stop or fence off all voters first.
 
 Examples:
   pontoon inspect /var/lib/pontoon
-  pontoon recover /var/lib/pontoon --data /var/lib/pontoon-new --accept-loss
+  pontoon recover /var/lib/pontoon --accept-loss
+  pontoon recover /var/lib/pontoon --accept-loss --data /mnt/larger/pontoon
 
 Then start the server:
-  pontoon serve --data /var/lib/pontoon-new")]
+  pontoon serve --data /var/lib/pontoon")]
 pub struct RecoverArgs {
     /// Data directory of a stopped server from the old cluster
-    #[arg(value_name = "OLD")]
-    pub old: PathBuf,
-    /// The new server's data directory, which must be new or empty
+    #[arg(value_name = "DIR")]
+    pub directory: PathBuf,
+    /// Leave DIR as it is, and recover to this new or empty directory instead
     #[arg(long, value_name = "NEW")]
-    pub data: PathBuf,
+    pub data: Option<PathBuf>,
+    /// Repeat a completed recovery from DIR/before-recovery, discarding all writes since
+    #[arg(long, conflicts_with = "data")]
+    pub again: bool,
     /// Confirm that acknowledged writes may be lost
     #[arg(long)]
     pub accept_loss: bool,
@@ -164,7 +172,7 @@ pub struct RecoverArgs {
     /// The current output of `pontoon pin`. Required if the data predates the first split
     #[arg(long, value_name = "DATABASE:SLOT,...", requires = "slots")]
     pub pins: Option<Pins>,
-    /// Skip a request that crashes every server, as identified in their logs. Can be repeated
+    /// Skip a request that crashes or stalls every server, as named in their logs. Can be repeated
     #[arg(long, value_name = "ENTRY:POSITION")]
     pub skip: Vec<ProposalId>,
 }

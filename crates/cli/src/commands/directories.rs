@@ -1,15 +1,11 @@
-//! Offline commands for backups and data directories: `init`, `verify`, `restore`, `recover` and
-//! `inspect`.
+//! Offline commands for backups and data directories: `init`, `verify` and `restore`.
 
 use std::{
     collections::BTreeMap,
     env,
     fs::File,
     io::{self, IsTerminal, Read, Write},
-    net::{TcpStream, ToSocketAddrs},
     path::{Path, PathBuf},
-    thread,
-    time::Duration,
 };
 
 use pontoon_archive::{
@@ -27,7 +23,7 @@ use pontoon_cli_support::{
         units::{ByteSize, utc},
     },
 };
-use pontoon_kv::{ClusterMode, ConfState, Findings, Members, NodeId};
+use pontoon_kv::Findings;
 use pontoon_resp::cluster::{ShardId, SlotRange};
 use pontoon_server::GROUP;
 use pontoon_storage::{
@@ -37,21 +33,18 @@ use pontoon_storage::{
 };
 
 use super::shard_backups;
-use crate::args::{InitArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
-
-/// Time limit for a connection to a member of the old cluster.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::args::{InitArgs, RestoreArgs, VerifyArgs};
 
 /// A restored cluster often runs next to the old one, to undo a mistake.
 const UNDO_ADVICE: &str = "\
     If you only want to read or copy keys from the new cluster, leave the old one as it is. To run both \
     on one machine, choose different ports with --listen and --peer-listen.";
 
-const OLD_CLUSTER_WARNING: &str = "\
+pub(super) const OLD_CLUSTER_WARNING: &str = "\
     If the new cluster replaces the old one, an old server could still serve clients. To prevent that, \
     delete its data directory before it starts again";
 
-const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data directory. \
+pub(super) const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data directory. \
                                  Otherwise two shards could serve the same slots";
 
 /// The kind of data found at a location.
@@ -268,7 +261,7 @@ fn restore_shards(
 
 /// The error for data that may predate a split, and so could serve slots that its shard no longer
 /// owns.
-fn may_have_split(slots: SlotRange) -> Failure {
+pub(super) fn may_have_split(slots: SlotRange) -> Failure {
     Failure::new(format_args!(
         "nothing was done, because this data (slots {slots}) may have missed a split. Pass the shard's \
          current slots with --slots; to find them, run `pontoon status` against another shard. If the \
@@ -304,63 +297,6 @@ fn not_restored(location: &Location, error: new_cluster::Error) -> Failure {
     }
 }
 
-pub fn recover(args: RecoverArgs) -> Result<(), Failure> {
-    if !args.accept_loss {
-        return Err(Failure::new(
-            "recovery loses any writes that reached only the lost servers: start a majority of the old \
-             servers instead, or add --accept-loss",
-        ));
-    }
-    let mut survivor = StoppedServer::open(&args.old, GROUP).map_err(Failure::new)?;
-    for id in args.skip {
-        let request = survivor.skip(id).map_err(Failure::new)?;
-        output::print_line(format_args!("skipping {id}: {request}"));
-    }
-    let (membership, members) = survivor.members().map_err(Failure::new)?;
-    check_majority_is_gone(&membership, &members, survivor.owner.node)?;
-    if members.limits.cluster_mode == ClusterMode::Strict && args.slots.is_none() {
-        return Err(may_have_split(members.slots));
-    }
-    let initial_member =
-        new_cluster::recover(&survivor, args.slots, args.pins, &args.data, GROUP).map_err(Failure::new)?;
-    let (term, index) = survivor.last();
-    output::print_line(format_args!("recovered all entries up to term {term}, index {index}"));
-    print_next_step(&initial_member, &args.data);
-    let warning = if initial_member.keeps_id { OLD_SHARD_WARNING } else { OLD_CLUSTER_WARNING };
-    output::print_line(format_args!("{warning}:"));
-    for (node, member) in members.iter() {
-        let place = match node == survivor.owner.node {
-            true => format!("{}, once you no longer need it", args.old.display()),
-            false if member.addresses.peer.is_empty() => "at an unknown address".to_string(),
-            false => format!("at {}", member.addresses.peer),
-        };
-        output::print_line(format_args!("  server {node}: {place}"));
-    }
-    Ok(())
-}
-
-pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
-    let server = StoppedServer::open(&args.directory, GROUP).map_err(Failure::new)?;
-    let (term, index) = server.last();
-    output::print_line(format_args!("cluster     {}", server.owner.cluster));
-    output::print_line(format_args!("server      {}", server.owner.node));
-    output::print_line(format_args!("last term   {term}"));
-    output::print_line(format_args!("last index  {index}"));
-    // This applies entries, so it may stop where the server did. The lines above are still needed.
-    let (membership, members) = server.members().map_err(Failure::new)?;
-    for (node, member) in members.iter() {
-        let role = match membership.voters.contains(&node) {
-            true => "voter",
-            false if members.is_standby(node) => "standby",
-            false => "learner",
-        };
-        let leaving = if member.leaving { ", leaving" } else { "" };
-        let line = format!("member      {node}  {role}{leaving}  {}", member.addresses.peer);
-        output::print_line(line.trim_end());
-    }
-    Ok(())
-}
-
 /// Prints the findings, and fails with this advice if keys are corrupt. Also fails for an index.
 pub fn check_findings(findings: &Findings, advice: &str) -> Result<(), Failure> {
     print_findings(findings);
@@ -384,7 +320,7 @@ fn print_findings(findings: &Findings) {
     }
 }
 
-fn print_next_step(initial_member: &InitialMember, data: &Path) {
+pub(super) fn print_next_step(initial_member: &InitialMember, data: &Path) {
     print_server(initial_member, data);
     print_id(initial_member, false);
 }
@@ -427,42 +363,4 @@ fn print_id(initial_member: &InitialMember, is_first: bool) {
              HOST:PORT,..."
         ));
     }
-}
-
-/// Refuses recovery if `survivor` and the members that are still running form a quorum, or if
-/// `survivor` is a standby and any voter is running.
-fn check_majority_is_gone(
-    membership: &ConfState,
-    members: &Members,
-    survivor: NodeId,
-) -> Result<(), Failure> {
-    let others = members.iter().filter(|(node, _)| *node != survivor && membership.voters.contains(node));
-    let dials: Vec<_> = others
-        .map(|(_, member)| {
-            let address = member.addresses.peer.clone();
-            thread::spawn(move || accepts_connections(&address).then_some(address))
-        })
-        .collect();
-    let answering: Vec<String> =
-        dials.into_iter().filter_map(|dial| dial.join().expect("a dial does not panic")).collect();
-    if members.is_standby(survivor) && !answering.is_empty() {
-        return Err(Failure::new(format_args!(
-            "nothing was done, because voters are still running at {}, and may have newer data: recover one \
-             of them instead, or stop them before you promote this standby",
-            answering.join(" and ")
-        )));
-    }
-    if answering.is_empty() || answering.len() < membership.voters.len() / 2 {
-        return Ok(());
-    }
-    Err(Failure::new(format_args!(
-        "nothing is lost yet: restart this server, because it forms a quorum with {}. If you can't, stop \
-         the other servers first",
-        answering.join(" and ")
-    )))
-}
-
-fn accepts_connections(address: &str) -> bool {
-    let mut addresses = address.to_socket_addrs().into_iter().flatten();
-    addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
 }

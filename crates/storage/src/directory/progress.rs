@@ -27,7 +27,7 @@ pub struct ProgressFile(PathBuf);
 impl ProgressFile {
     /// Returns a handle to the file in `directory`, without accessing the disk.
     pub fn of(directory: &Path) -> ProgressFile {
-        ProgressFile(directory.join("progress"))
+        ProgressFile(directory.join(super::PROGRESS))
     }
 
     /// Returns the progress that was written last. It's empty if the file doesn't exist yet.

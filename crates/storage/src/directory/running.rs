@@ -22,7 +22,7 @@ pub struct RunMark {
 impl RunMark {
     /// Creates the marker, noting whether the previous run left one behind.
     pub fn set(directory: &DataDirectory) -> RunMark {
-        let path = directory.path.join("running");
+        let path = directory.path.join(super::RUNNING);
         let follows_crash = path.exists();
         let _ = File::create(&path).and_then(|_| disk::sync_directory(&directory.path));
         RunMark { path, follows_crash }

@@ -13,7 +13,9 @@ use std::{
 use pontoon_kv::{DirectoryId, GroupId};
 
 use super::{
-    DirectoryError, IDENTITY, LOG, Owner, STATE, create, failed, read_identity, state_path, write_identity,
+    DirectoryError, IDENTITY, LOG, Owner, STATE, create, failed,
+    in_place::{InPlace, remove},
+    read_identity, state_path, write_identity,
 };
 use crate::disk;
 
@@ -29,7 +31,13 @@ pub(super) fn is_in(path: &Path) -> bool {
 pub(crate) struct UnfinishedDirectory {
     path: PathBuf,
     files: PathBuf,
-    _lock: File,
+    destination: Destination,
+}
+
+#[derive(Debug)]
+enum Destination {
+    Empty { _lock: File },
+    InPlace(InPlace),
 }
 
 impl UnfinishedDirectory {
@@ -46,7 +54,24 @@ impl UnfinishedDirectory {
         remove_files(path)?;
         let files = path.join(UNFINISHED);
         fs::create_dir(&files).map_err(failed(&files))?;
-        Ok(UnfinishedDirectory { path: path.to_owned(), files, _lock: lock })
+        Ok(UnfinishedDirectory {
+            path: path.to_owned(),
+            files,
+            destination: Destination::Empty { _lock: lock },
+        })
+    }
+
+    /// Starts building the files that will replace those of a stopped server.
+    pub(crate) fn replacing(old: InPlace) -> Result<UnfinishedDirectory, DirectoryError> {
+        old.discard_earlier_result()?;
+        let files = old.path.join(UNFINISHED);
+        remove(&files)?;
+        fs::create_dir(&files).map_err(failed(&files))?;
+        Ok(UnfinishedDirectory { path: old.path.clone(), files, destination: Destination::InPlace(old) })
+    }
+
+    pub(crate) fn free_bytes(&self) -> Result<u64, DirectoryError> {
+        disk::free_bytes(&self.path).map_err(failed(&self.path))
     }
 
     pub(crate) fn state(&self, group: GroupId) -> PathBuf {
@@ -64,6 +89,9 @@ impl UnfinishedDirectory {
 
     /// Moves all files to the data directory. They must be closed and durable.
     pub(crate) fn finish(self) -> Result<(), DirectoryError> {
+        if let Destination::InPlace(old) = &self.destination {
+            old.vacate()?;
+        }
         for names in [&[STATE, LOG][..], &[IDENTITY]] {
             for name in names {
                 let file = self.files.join(name);
@@ -78,9 +106,9 @@ impl UnfinishedDirectory {
 impl Drop for UnfinishedDirectory {
     fn drop(&mut self) {
         // If the removal fails, the next attempt to create the directory removes the files.
-        let _ = match self.path.join(IDENTITY).exists() {
-            true => fs::remove_dir_all(&self.files).map_err(failed(&self.files)),
-            false => remove_files(&self.path),
+        let _ = match self.destination {
+            Destination::Empty { .. } if !self.path.join(IDENTITY).exists() => remove_files(&self.path),
+            _ => remove(&self.files),
         };
     }
 }
@@ -88,12 +116,7 @@ impl Drop for UnfinishedDirectory {
 /// Removes the files of an unfinished data directory. The subdirectory that marks it as unfinished
 /// is removed last.
 fn remove_files(path: &Path) -> Result<(), DirectoryError> {
-    for directory in [STATE, LOG, UNFINISHED].map(|name| path.join(name)) {
-        if directory.exists() {
-            fs::remove_dir_all(&directory).map_err(failed(&directory))?;
-        }
-    }
-    Ok(())
+    [STATE, LOG, UNFINISHED].iter().try_for_each(|name| remove(&path.join(name)))
 }
 
 /// Checks that the directory has no data.

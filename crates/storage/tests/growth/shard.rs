@@ -94,8 +94,9 @@ impl Shard {
         let Shard { machine, directory, .. } = std::mem::replace(self, Shard::create(self.options));
         drop(machine);
         let survivor = StoppedServer::open(&directory.join("data"), GROUP).unwrap();
-        *self =
-            Shard::bootstrap(self.options, |data| new_cluster::recover(&survivor, None, None, data, GROUP));
+        *self = Shard::bootstrap(self.options, |data| {
+            new_cluster::recover(survivor, None, None, new_cluster::Target::Empty(data), GROUP)
+        });
     }
 
     fn bootstrap(

@@ -10,11 +10,13 @@
 //! - Each change of a directory's names is there or not, in any combination, but changes of the
 //!   same name keep their order. A rename is atomic. The contents of a renamed file may still be
 //!   missing.
+//! - A move to another directory is atomic too, and is durable once its target has been synced.
 //!
 //! The model assumes no order between files, between directories, or between names and contents:
 //! POSIX guarantees none.
 
 use std::{
+    borrow::Cow,
     collections::BTreeMap,
     ffi::OsString,
     fmt, fs,
@@ -35,10 +37,19 @@ pub enum Step {
     Create { directory: NodeId, name: OsString, node: NodeId, is_directory: bool },
     Remove { directory: NodeId, name: OsString },
     Rename { directory: NodeId, from: OsString, to: OsString },
+    Move(Move),
     Write { file: NodeId, offset: u64, bytes: Vec<u8> },
     Resize { file: NodeId, length: u64 },
     Sync { node: NodeId },
     Say(Said),
+}
+
+/// A rename from one directory to another. Each place is a directory and a name.
+#[derive(Debug, Clone)]
+pub struct Move {
+    pub from: (NodeId, OsString),
+    pub to: (NodeId, OsString),
+    pub node: NodeId,
 }
 
 impl fmt::Display for Step {
@@ -56,6 +67,7 @@ impl fmt::Display for Step {
 #[derive(Clone)]
 pub struct Disk {
     nodes: Vec<Node>,
+    unsynced_moves: Vec<Move>,
 }
 
 #[derive(Clone)]
@@ -101,7 +113,7 @@ impl Disk {
     /// The disk after these steps.
     pub fn after(steps: &[Step]) -> Disk {
         let root = Node::Directory { durable: Names::new(), changes: Vec::new() };
-        let mut disk = Disk { nodes: vec![root] };
+        let mut disk = Disk { nodes: vec![root], unsynced_moves: Vec::new() };
         steps.iter().for_each(|step| disk.step(step));
         disk
     }
@@ -128,8 +140,25 @@ impl Disk {
             Step::Resize { file, length } => {
                 self.change(*file, Change::Resize { length: *length as usize });
             }
-            Step::Sync { node } => self.sync(*node),
+            Step::Move(moved) => self.unsynced_moves.push(moved.clone()),
+            Step::Sync { node } => {
+                self.sync(*node);
+                self.persist_moves(|moved| moved.to.0 == *node);
+            }
             Step::Say(_) => {}
+        }
+    }
+
+    fn persist_moves(&mut self, chosen: impl FnMut(&mut Move) -> bool) {
+        for Move { from, to, node } in self.unsynced_moves.extract_if(.., chosen) {
+            for ((directory, name), node) in [(from, None), (to, Some(node))] {
+                let Node::Directory { durable, changes } = &mut self.nodes[directory] else {
+                    panic!("a file has no names")
+                };
+                changes.iter_mut().for_each(|renaming| renaming.retain(|(changed, _)| *changed != name));
+                durable.remove(&name);
+                durable.extend(node.map(|node| (name, node)));
+            }
         }
     }
 
@@ -161,7 +190,15 @@ impl Disk {
     /// The directories and files after a power cut.
     pub fn image(&self, luck: &mut Luck) -> Image {
         let mut image = Image::new();
-        self.add_directory(ROOT, Path::new(""), luck, &mut image);
+        let mut disk = Cow::Borrowed(self);
+        if !self.unsynced_moves.is_empty() {
+            disk.to_mut().persist_moves(|_| match luck {
+                Luck::Nothing | Luck::Contents => false,
+                Luck::Everything | Luck::Names | Luck::Hole => true,
+                Luck::Random(random) => random.below(2) == 0,
+            });
+        }
+        disk.add_directory(ROOT, Path::new(""), luck, &mut image);
         image
     }
 

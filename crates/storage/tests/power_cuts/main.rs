@@ -7,6 +7,7 @@
 //! - `history` is the server's work, and the expected contents after each step.
 //! - `cuts` runs the recovery on each directory.
 //! - `ranges` cuts the power while the state removes garbage.
+//! - `in_place` cuts the power during `pontoon recover`.
 
 #![cfg(target_os = "linux")]
 #![allow(clippy::print_stderr, reason = "shows the number of steps and directories")]
@@ -17,6 +18,7 @@ mod common;
 mod cuts;
 mod disk;
 mod history;
+mod in_place;
 mod ranges;
 mod recorder;
 
