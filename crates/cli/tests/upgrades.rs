@@ -59,7 +59,7 @@ async fn no_write_is_lost_during_an_upgrade_or_a_rollback() {
 }
 
 #[test]
-fn a_server_with_the_old_version_prevents_the_upgrade() {
+fn an_outdated_or_dead_server_prevents_the_upgrade() {
     let mut cluster = Cluster::start(3, OLD);
     for id in 1..=3 {
         let created = cluster.connect(id).ask(&format!("FT.CREATE index{id} SCHEMA a TAG"));
@@ -71,5 +71,11 @@ fn a_server_with_the_old_version_prevents_the_upgrade() {
     wait_until("the status names the old server", names_it);
     let refused = at_initial_members(&cluster, "upgrade");
     assert!(refused.code != 0 && refused.text().contains("start it on server 3"), "{refused:?}");
+
+    install(&mut cluster, NEW, &[3]);
+    let is_due = || at_initial_members(&cluster, "status").text().contains("`pontoon upgrade`");
+    wait_until("all servers have announced the new version", is_due);
+    cluster.kill(3);
+    at_initial_members(&cluster, "upgrade").expect(1, &["server 3 didn't respond"]);
     assert_eq!(cluster.figure(1, "raft_feature_level"), Some(LEVEL.into()));
 }

@@ -251,7 +251,7 @@ impl AdminClient {
     }
 
     /// Returns the leader's verdict, or an unhealthy verdict if no server can provide one.
-    fn health(&mut self) -> Health {
+    pub fn health(&mut self) -> Health {
         self.ask(HEALTH, Patience::Request)
             .unwrap_or_else(|failure| Health::without_leader(failure.to_string()))
     }

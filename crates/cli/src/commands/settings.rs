@@ -69,6 +69,12 @@ fn unknown_setting(name: &str) -> Failure {
 
 /// Raises the cluster's feature level to the highest level that all servers support.
 pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
+    // An upgrade can't be undone, so no shard starts until all of them have been checked.
+    let mut refusals = run_in_shards(&args, None, |cluster| check_members(cluster).map(|()| String::new()))?;
+    refusals.retain(|(_, checked)| checked.is_err());
+    if !refusals.is_empty() {
+        return report(refusals, false);
+    }
     in_all_shards(&args, None, |cluster| {
         let announced_by = Instant::now() + ANNOUNCEMENT_TIME;
         let level = cluster.wait_until(|cluster| {
@@ -99,6 +105,31 @@ pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
         })?;
         Ok(format!("the cluster is at feature level {level}, the highest that its servers support\n"))
     })
+}
+
+/// Fails if an upgrade is pending and a member is down. Its record only shows that it once started
+/// the new version, which may be the very reason why it's down.
+fn check_members(cluster: &mut AdminClient) -> Result<(), Failure> {
+    let ServerStatus { upgrade, members, .. } = cluster.status()?;
+    if upgrade == Upgrade::None {
+        return Ok(());
+    }
+    let rows = ask_all(members.iter().map(|member| member.client.clone()).collect(), cluster.access());
+    // Only the peer port of a standby has to be reachable from this region.
+    let health = cluster.health();
+    let down = members.iter().zip(rows).filter_map(|(member, (_, answer))| {
+        let is_up = answer.is_ok_and(|status| status.node_id == member.id)
+            || health.standby(member.id).is_some_and(|standby| standby.is_responsive);
+        (!is_up).then_some(member.id)
+    });
+    match &down.collect::<Vec<_>>()[..] {
+        [] => Ok(()),
+        down => Err(Failure::new(format_args!(
+            "nothing was changed, because {} didn't respond, and you can't roll back after an upgrade: start \
+             every server, or remove the dead ones (`pontoon remove-server ID`)",
+            name_servers(down)
+        ))),
+    }
 }
 
 /// Fails if a running archiver doesn't support the next feature level. All members are asked,
