@@ -134,6 +134,8 @@ pub enum Cause {
     HangingSplit,
     /// The last backup is old, or there is none.
     OldBackup,
+    /// A server from before a recovery, a promotion or a restore is running again.
+    OldCluster,
     /// The archive lacks recent writes.
     LateArchive,
     /// The archive has a gap or a corrupt object.

@@ -66,6 +66,11 @@ fn a_standby_stays_out_of_the_way_until_it_is_promoted() {
     cluster.spawn(2, &[]);
     cluster.await_leader();
     assert_eq!(cluster.connect(2).call(&["GET", "key"]), bulk("value"));
+
+    let warns = |cluster: &Cluster| cluster.run_at(2, &["doctor", "--json"]).stdout.contains("old-cluster");
+    assert!(!warns(&cluster));
+    cluster.restart(1);
+    cluster.wait_until("the doctor reports that the old cluster is back", || warns(&cluster));
 }
 
 #[test]

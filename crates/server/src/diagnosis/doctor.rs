@@ -161,6 +161,13 @@ fn of_cluster(case: &Case, latest: &Frame) -> Vec<Problem> {
         );
         add(Cause::HangingSplit, sentence, "status");
     }
+    if let Some(address) = latest.samples().find_map(|sample| sample.predecessor.as_ref()) {
+        let sentence = format!(
+            "The old cluster that this one replaced has a running server at {address}, and may be accepting \
+             writes. Stop every server that isn't a member of this cluster, and move its data aside."
+        );
+        add(Cause::OldCluster, sentence, "status");
+    }
     let uptime_s = latest.samples().map(|sample| sample.uptime_s).max().unwrap_or(0);
     if backup_age_s.unwrap_or(uptime_s) > BACKUP_AGE_S_MAX {
         let sentence = match backup_age_s {

@@ -77,6 +77,9 @@ pub(crate) struct Sample {
     /// Seconds until the first client certificate expires, and that client's IP address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) client_certificate: Option<(u64, String)>,
+    /// The IP address of a running server from the cluster that this one has replaced.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) predecessor: Option<String>,
     /// The first slot of the new shard, if a split holds writes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) cut_at: Option<u16>,

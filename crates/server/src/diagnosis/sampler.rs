@@ -129,6 +129,7 @@ impl Sampler {
             has_certificate_mismatch: port.has_certificate_mismatch,
             certificate_left_s: port.certificate_expiry.map(left_s),
             client_certificate: port.first_client_expiry.map(|(time, ip)| (left_s(time), ip.to_string())),
+            predecessor: core.metrics().predecessors.names().pop(),
             last: status.replica.last.0,
             leader: status.replica.leader.map(|leader| leader.0),
             clock_ms: unix_ms(),

@@ -16,7 +16,7 @@ use super::{
     connection::{Connection, ConnectionError},
     feeds, gossip, join,
     newcomer::BOOTSTRAP_LOG_END,
-    receiver,
+    receiver, rivals,
     sink::deliver,
     snapshot_transfer,
 };
@@ -77,7 +77,10 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
         Err(ConnectionError::Closed) => return,
         Err(ConnectionError::Io(error)) if error.kind() == ErrorKind::UnexpectedEof => return,
         Err(ConnectionError::Handshake(error)) if error.is_premature() => return,
-        Err(error) => return refuse(&error.to_string()),
+        Err(error) => {
+            rivals::note_predecessor(&context, &error, address);
+            return refuse(&error.to_string());
+        }
     };
     let Peer { node, purpose, directory, addresses, build, .. } = connection.peer.clone();
     match purpose {

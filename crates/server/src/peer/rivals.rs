@@ -7,12 +7,15 @@
 //!
 //! An unreachable contact doesn't block startup, because its machine may be gone for good.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use pontoon_wire::handshake::{Identity, Peer, Purpose};
+use pontoon_wire::handshake::{HandshakeError, Identity, Peer, Purpose};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::{Context, connection::Connection};
+use super::{
+    Context,
+    connection::{Connection, ConnectionError},
+};
 
 /// Pause between two checks of a running server.
 const WATCH_PAUSE: Duration = Duration::from_secs(10);
@@ -50,6 +53,29 @@ pub(super) async fn watch(context: Arc<Context>, contacts: Vec<String>) {
             tracing::error!(%reason, "detected a second cluster");
         }
     }
+}
+
+/// Tells the doctor if a refused connection came from the cluster that this one has replaced, whose
+/// servers keep dialing their former members. The claim can't be authenticated, because a promotion
+/// changes the secret, so it only ever causes a warning.
+pub(super) fn note_predecessor(context: &Context, error: &ConnectionError, address: IpAddr) {
+    if let ConnectionError::Handshake(HandshakeError::Cluster { ours, theirs }) = error
+        && succeeds(ours, theirs)
+        && let Some(core) = context.sink.core()
+    {
+        core.metrics().predecessors.add(address.to_canonical().to_string());
+    }
+}
+
+/// Compares two cluster identities, such as `orders/1,2,3`. A recovery or a restore keeps the
+/// name, and gives the only initial member a higher id than all earlier ones.
+fn succeeds(new: &str, old: &str) -> bool {
+    let Some(((name, member), (old_name, old_members))) = new.rsplit_once('/').zip(old.rsplit_once('/'))
+    else {
+        return false;
+    };
+    let Ok(member) = member.parse::<u64>() else { return false };
+    name == old_name && old_members.split(',').all(|old| old.parse().is_ok_and(|old: u64| old < member))
 }
 
 fn is_rival(own: &Identity, peer: &Peer) -> bool {

@@ -38,6 +38,8 @@ pub(crate) struct Metrics {
     pub(crate) limit_refusals: refusals::Refusals,
     pub(crate) companions: companions::Companions,
     pub(crate) archivers: companions::Companions<pontoon_admin::Archiver>,
+    /// IP addresses of servers that are dialing this one from the cluster that it has replaced.
+    pub(crate) predecessors: companions::Companions,
     /// Hits and misses. Several threads execute commands, and each adds those of a whole batch.
     pub(crate) lookups: Mutex<pontoon_kv::Lookups>,
     /// Durations of writes to the log disk.

@@ -142,9 +142,9 @@ fn cells((server, status): &Row, leader: Option<&ServerStatus>) -> Vec<String> {
 
 /// Returns a server's role. Only the leader knows for certain which servers are members.
 fn role(status: &ServerStatus, leader: Option<&ServerStatus>) -> String {
-    match leader.map(|leader| leader.member(status.node_id)) {
-        Some(None) => "removed".to_string(),
-        Some(Some(member)) if matches!(member.role, MemberRole::ForSplit | MemberRole::Standby) => {
+    match leader.unwrap_or(status).member(status.node_id) {
+        None if leader.is_some() => "removed".to_string(),
+        Some(member) if matches!(member.role, MemberRole::ForSplit | MemberRole::Standby) => {
             member.role.to_string()
         }
         _ => status.role.to_string(),
