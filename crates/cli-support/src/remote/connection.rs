@@ -376,7 +376,10 @@ impl Remote {
     /// Returns the error for a failure of the socket or of TLS.
     pub fn unreachable(self, error: io::Error) -> ConnectionError {
         let (without_tls, certificate) = match self {
-            Remote::Pontoon => ("omit --tls-ca-cert-file", "set --tls-cert-file and --tls-key-file"),
+            Remote::Pontoon => (
+                "omit --tls-ca-cert-file and unset PONTOON_CA_CERT_FILE",
+                "set --tls-cert-file and --tls-key-file",
+            ),
             Remote::Source => ("use redis://", "set --source-cert-file and --source-key-file"),
         };
         ConnectionError::Tls(match (error.kind(), tls_cause(&error)) {

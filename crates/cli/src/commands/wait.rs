@@ -145,7 +145,7 @@ pub fn has_no_address(id: u64) -> String {
 
 pub fn another_answers(Member { id, client, .. }: &Member, found: u64) -> String {
     format!(
-        "server {found} responded at {client}, the address of server {id}: restart server {id} with a \
-         `listen` address that other machines can reach"
+        "server {found} responded at {client}, the address of server {id}: unless it's replacing server \
+         {id}, restart that server with a `listen` address that other machines can reach"
     )
 }
