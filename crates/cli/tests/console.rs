@@ -190,6 +190,7 @@ fn a_user_without_permissions_sees_no_key_by_any_route() {
         ("~* +pontoon|slow", [200, 403, 200, 200, 403, 403]),
         ("+@all", [200, 200, 200, 200, 200, 403]),
         ("+@all %W~*", [200, 200, 200, 200, 200, 403]),
+        ("allcommands ~* db=1", [200, 200, 403, 200, 403, 403]),
         ("+@all ~own:*", [200, 200, 200, 200, 200, 403]),
     ] {
         call(&mut root, &format!("ACL SETUSER ada reset on >lovelace {rules}"));

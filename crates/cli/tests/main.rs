@@ -16,6 +16,7 @@ mod corrupt_keys;
 mod corruption;
 mod cpus;
 mod crashes;
+mod database_users;
 mod databases;
 mod doctor;
 mod drain;

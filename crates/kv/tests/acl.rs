@@ -363,3 +363,19 @@ fn an_audit_record_has_the_user_and_log_entry_of_its_command() {
     let [audit] = group.machine.audits() else { panic!("{:?}", group.machine.audits()) };
     assert_eq!((&audit.user[..], audit.entry), (&b"anna"[..], group.machine.applied().index));
 }
+
+#[test]
+fn database_rules_are_syntax_errors_at_the_first_level() {
+    let mut group = Group::at_level(pontoon_kv::FeatureLevel::FIRST);
+    for rule in ["db=1", "DB=99", "alldbs", "resetdbs"] {
+        assert!(error(set_user(&mut group, &format!("anna {rule}"))).ends_with("Syntax error"), "{rule}");
+    }
+}
+
+#[test]
+fn a_restriction_to_databases_is_stored_and_locks_nobody_out() {
+    let mut group = Group::new();
+    set_user(&mut group, "anna on nopass ~* &* +@all db=15,1");
+    assert_eq!(group.machine.users().get(b"anna").unwrap().database_rule().unwrap(), "db=1,15");
+    assert!(error(set_user(&mut group, "default db=0")).contains("no user able to manage users"));
+}

@@ -30,7 +30,15 @@ impl RedisServer {
 
     /// Like [`RedisServer::start`], with additional flags.
     pub(crate) fn start_with(flags: &[&str]) -> Option<RedisServer> {
-        let program = tools::redis_server()?;
+        Some(RedisServer::run(&tools::redis_server()?, flags))
+    }
+
+    /// Like [`RedisServer::start`], for Valkey.
+    pub(crate) fn start_valkey() -> Option<RedisServer> {
+        Some(RedisServer::run(&tools::valkey_server()?, &[]))
+    }
+
+    fn run(program: &str, flags: &[&str]) -> RedisServer {
         let (directory, port) = (tempfile::tempdir().unwrap(), free_port());
         let process = Process::spawn(
             Command::new(program)
@@ -42,7 +50,7 @@ impl RedisServer {
         let server = RedisServer { _process: process, port, _directory: directory };
         let connect = || TcpStream::connect(("127.0.0.1", port)).ok();
         eventually(connect).expect("redis-server accepts connections");
-        Some(server)
+        server
     }
 
     pub(crate) fn port(&self) -> u16 {

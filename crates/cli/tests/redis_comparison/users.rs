@@ -1,4 +1,5 @@
-//! ACL replies, compared with the Redis replies recorded in `users.txt`.
+//! ACL replies, compared with the Redis replies recorded in `users.txt` and the Valkey replies in
+//! `databases.txt`.
 //!
 //! A line such as `anna> GET a` is a request, with the name of its connection. The next line is the
 //! reply, or `closed`.
@@ -10,20 +11,30 @@ use pontoon_resp::Reply;
 use super::redis::RedisServer;
 use crate::support::{Cluster, Connection};
 
-const TRANSCRIPT: &str = include_str!("users.txt");
+const USERS: &str = include_str!("users.txt");
+const DATABASES: &str = include_str!("databases.txt");
 
 #[test]
 fn acl_replies_match_redis() {
     let pontoon = Cluster::start(1, &[]);
-    assert_replies(pontoon.port(1));
+    assert_replies(USERS, pontoon.port(1));
     if let Some(redis) = RedisServer::start() {
-        assert_replies(redis.port());
+        assert_replies(USERS, redis.port());
     }
 }
 
-fn assert_replies(port: u16) {
+#[test]
+fn database_rules_match_valkey() {
+    let pontoon = Cluster::start(1, &[]);
+    assert_replies(DATABASES, pontoon.port(1));
+    if let Some(valkey) = RedisServer::start_valkey() {
+        assert_replies(DATABASES, valkey.port());
+    }
+}
+
+fn assert_replies(transcript: &str, port: u16) {
     let mut connections = BTreeMap::new();
-    let mut lines = TRANSCRIPT.lines().zip(1..);
+    let mut lines = transcript.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
         let Some((name, request)) = line.split_once("> ") else { continue };
         let connect = || Connection::open(port).expect("the server accepts connections");
@@ -32,7 +43,7 @@ fn assert_replies(port: u16) {
         // Redis lists this flag for each user. Pontoon checks every payload anyway.
         let reply = reply.replace(", \"sanitize-payload\"", "").replace(" sanitize-payload", "");
         let (expected, _) = lines.next().expect("a request has a reply");
-        assert_eq!(reply, expected, "users.txt, line {number}: {line}");
+        assert_eq!(reply, expected, "line {number}: {line}");
         if reply == "closed" {
             connections.remove(name);
         }

@@ -30,7 +30,7 @@ pub(crate) const SPECS: &[Spec] = &[
     ),
 ];
 
-const CHANGES: Class = MANAGES.and(WRITE).and(CHANGES_METADATA);
+const CHANGES: Class = class(&[NOSCRIPT, WRITE, CHANGES_METADATA]).of(Categories::SCRIPTING);
 
 const SUBCOMMANDS: &[Spec] = &[
     spec(111, "function|delete", 3, CHANGES, Keys::Any, Inspects, |call| change(call, delete))

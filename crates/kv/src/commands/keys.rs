@@ -24,6 +24,8 @@ use crate::{
 
 const READS: Class = class(&[READONLY]).of(Categories::KEYSPACE);
 const WRITES: Class = class(&[WRITE]).of(Categories::KEYSPACE);
+const TRANSFERS: Class = WRITES.and(NAMES_DATABASES);
+const FLUSHES_ALL: Class = WRITES.and(ALL_DATABASES).of(Categories::DANGEROUS);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(48, "del", -2, WRITES, ALL, Writes(BY_FUNCTION), del)
@@ -43,8 +45,8 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(54, "renamenx", 3, WRITES.and(FAST), FIRST_TWO, Moves(BY_FUNCTION), renamenx)
         .changes(CREATES)
         .summary("Renames a key unless the destination exists"),
-    spec(55, "copy", -3, WRITES.and(DENYOOM), FIRST_TWO, Copies("copy_to"), copy).summary("Copies a key"),
-    spec(56, "move", 3, WRITES.and(FAST).and(CROSSES_DATABASES), FIRST, Updates(BY_FUNCTION), move_key)
+    spec(55, "copy", -3, TRANSFERS.and(DENYOOM), FIRST_TWO, Copies("copy_to"), copy).summary("Copies a key"),
+    spec(56, "move", 3, TRANSFERS.and(FAST).and(CROSSES_DATABASES), FIRST, Updates(BY_FUNCTION), move_key)
         .summary("Moves a key to another database"),
     spec(57, "scan", -2, READS.and(WHOLE_DATABASE), Keys::Any, Inspects, scan)
         .summary("Iterates over the keys of the database"),
@@ -65,15 +67,15 @@ pub(crate) const SPECS: &[Spec] = &[
         flushdb,
     )
     .summary("Removes all keys of the database"),
-    spec(63, "flushall", -1, WRITES.of(Categories::DANGEROUS), Keys::Any, Writes(BY_FUNCTION), flushall)
+    spec(63, "flushall", -1, FLUSHES_ALL, Keys::Any, Writes(BY_FUNCTION), flushall)
         .summary("Removes all keys of all databases"),
-    spec(64, "time", 1, class(&[READONLY, FAST]), NO_KEYS, Inspects, time)
+    spec(64, "time", 1, class(&[READONLY, FAST, NO_DATABASE]), NO_KEYS, Inspects, time)
         .summary("Returns the cluster's time: seconds and microseconds"),
     spec(
         65,
         "swapdb",
         3,
-        WRITES.and(FAST).and(CROSSES_DATABASES).of(Categories::DANGEROUS),
+        TRANSFERS.and(FAST).and(CROSSES_DATABASES).and(NO_DATABASE).of(Categories::DANGEROUS),
         Keys::Any,
         Writes(BY_FUNCTION),
         swapdb,

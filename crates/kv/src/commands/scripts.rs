@@ -34,9 +34,10 @@ use crate::{
     store::layout::SCRIPT,
 };
 
-pub(super) const MANAGES: Class = class(&[NOSCRIPT]).of(Categories::SCRIPTING);
-pub(super) const WRITES: Class = MANAGES.and(RUNS_SCRIPT).and(WRITE).and(DENYOOM);
-pub(super) const READS: Class = MANAGES.and(RUNS_SCRIPT).and(READONLY);
+pub(super) const MANAGES: Class = class(&[NOSCRIPT, NO_DATABASE]).of(Categories::SCRIPTING);
+const RUNS: Class = class(&[NOSCRIPT, RUNS_SCRIPT]).of(Categories::SCRIPTING);
+pub(super) const WRITES: Class = RUNS.and(WRITE).and(DENYOOM);
+pub(super) const READS: Class = RUNS.and(READONLY);
 pub(super) const KEYS: Keys =
     Keys::AnyAndNamed(|args| Keys::Counted(2).positions(args).map(|at| &args[at]).collect());
 
@@ -243,8 +244,10 @@ impl Data<'_, '_, '_> {
 
     /// Checks the permissions of the script's user.
     fn check(&mut self, spec: &Spec, args: &[Bytes]) -> Result<(), CommandError> {
-        let denied =
-            self.user.as_ref().and_then(|user| user.check_counting(spec, args, &mut self.compared).err());
+        let denied = self
+            .user
+            .as_ref()
+            .and_then(|user| user.check_counting(spec, self.database, args, &mut self.compared).err());
         denied.map_or(Ok(()), |denied| Err(CommandError::from(denied.text_for_script())))
     }
 

@@ -6,6 +6,7 @@
 //! Replicas also recheck the author of an ACL change, because the proposing server may not yet have
 //! seen a revocation.
 
+mod databases;
 mod rules;
 mod users;
 
@@ -14,16 +15,16 @@ use std::fmt;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
-use self::rules::CommandRule;
 #[cfg(feature = "fuzz")]
 pub(crate) use self::users::UserRecord;
+use self::{databases::Databases, rules::CommandRule};
 pub use self::{
-    rules::{RuleError, hash_passwords},
+    rules::{RuleError, hash_passwords, rule_level},
     users::{UserChange, Users},
 };
 use super::spec::{Access, BATCH, Effect, KEY_PATTERNS, KeyFlags, NO_AUTH, Spec};
 use crate::{
-    Command, Index,
+    Command, Database, Index,
     redis::glob::{is_open_ended, matches, matches_counting},
 };
 
@@ -45,6 +46,7 @@ pub struct User {
     passwords: Vec<PasswordHash>,
     keys: Vec<KeyPattern>,
     channels: Vec<Bytes>,
+    databases: Databases,
     /// Rules that permit or forbid commands. The last rule that matches a command decides. The
     /// first rule matches all commands.
     commands: Vec<CommandRule>,
@@ -86,6 +88,10 @@ pub enum Denied {
     /// The user may not access this channel or channel pattern.
     #[error("NOPERM No permissions to access a channel")]
     Channel(Bytes),
+    /// The user may not access a database. Contains its number if the request names it, and
+    /// otherwise the command's name.
+    #[error("NOPERM No permissions to access database")]
+    Database(Bytes),
     /// A `BY` or `GET` pattern of `SORT`, which may read keys that the arguments don't name.
     #[error("ERR {0} option of SORT denied due to insufficient ACL permissions.")]
     SortOption(&'static str),
@@ -120,6 +126,7 @@ impl User {
             passwords: Vec::new(),
             keys: Vec::new(),
             channels: Vec::new(),
+            databases: Databases::ALL,
             commands: vec![CommandRule::for_all(false)],
         }
     }
@@ -166,7 +173,8 @@ impl User {
     ///
     /// # Errors
     ///
-    /// Returns an error if the user may not use the command, or one of its keys or channels.
+    /// Returns an error if the user may not use the command, or one of its databases, keys or
+    /// channels.
     pub fn permit(&self, command: Command) -> Result<Command, Denied> {
         if self.is_unrestricted() {
             return Ok(command.run_by(self));
@@ -176,31 +184,33 @@ impl User {
         }
         let mut compared = 0;
         for part in command.parts() {
-            self.check_counting(part.spec(), part.args(), &mut compared)?;
+            self.check_counting(part.spec(), part.database(), part.args(), &mut compared)?;
         }
         Ok(command.run_by(self))
     }
 
     /// Checks the user's permissions for a request. `args` are all arguments after the command's
-    /// name, including a subcommand.
+    /// name, including a subcommand, and `database` is the one that the client has selected.
     ///
     /// # Errors
     ///
     /// Like [`User::permit`].
-    pub fn check(&self, spec: &Spec, args: &[Bytes]) -> Result<(), Denied> {
-        self.check_counting(spec, args, &mut 0)
+    pub fn check(&self, spec: &Spec, database: Database, args: &[Bytes]) -> Result<(), Denied> {
+        self.check_counting(spec, database, args, &mut 0)
     }
 
     /// Like [`User::check`], and adds the number of character comparisons to `compared`.
     pub(crate) fn check_counting(
         &self,
         spec: &Spec,
+        database: Database,
         args: &[Bytes],
         compared: &mut u64,
     ) -> Result<(), Denied> {
         if self.is_unrestricted() {
             return Ok(());
         }
+        self.databases.check(spec, database, args)?;
         if !self.may_run(spec, args) {
             return Err(Denied::Command { user: self.name.clone(), command: spec.name });
         }

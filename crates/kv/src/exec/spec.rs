@@ -191,8 +191,8 @@ pub const ECHO: Spec =
 pub const PING: Spec =
     Spec::of_server("ping", -1, SHORT.and(FOR_SUBSCRIBERS)).summary("Returns PONG, or its argument");
 /// The spec of `SELECT`, shared by servers and scripts.
-pub const SELECT: Spec =
-    Spec::of_server("select", 2, SHORT.and(LOADING).and(STALE)).summary("Selects a database, from 0 to 15");
+pub const SELECT: Spec = Spec::of_server("select", 2, SHORT.and(NAMES_DATABASES).and(LOADING).and(STALE))
+    .summary("Selects a database, from 0 to 15");
 /// The spec of `INFO`, shared by servers and scripts.
 pub const INFO: Spec = Spec::of_server("info", -1, class(&[LOADING, STALE]).of(Categories::DANGEROUS))
     .summary("Describes this server: INFO [server | clients | memory | replication | raft]...");

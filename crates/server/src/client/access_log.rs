@@ -64,6 +64,7 @@ impl AccessLog {
             Denied::Command { command, .. } => ("command", command.as_bytes()),
             Denied::Key(key) => ("key", &key[..]),
             Denied::Channel(channel) => ("channel", &channel[..]),
+            Denied::Database(object) => ("database", &object[..]),
             Denied::SortOption(option) => ("command", option.as_bytes()),
             Denied::TooLong => ("key", &[][..]),
         };

@@ -216,7 +216,7 @@ impl ConnectionState {
             Some(_) if spec.has(ADMIN | PUBSUB) && *spec != admin::MEET && self.service.is_rejoining() => {
                 Err(Reject::Rejoining)
             }
-            Some(user) => Ok(user.check(spec, args)?),
+            Some(user) => Ok(user.check(spec, self.database, args)?),
             None if spec.has(NO_AUTH) => Ok(()),
             None => Err(Reject::NoAuth),
         }
@@ -335,7 +335,11 @@ impl ConnectionState {
     }
 }
 
-/// The user's rules for keys, channels and commands, without passwords.
+/// The user's rules for keys, channels, databases and commands, without passwords.
 pub(super) fn permissions(user: &User) -> Vec<Bytes> {
-    user.key_rules().chain(user.channel_rules()).chain(user.command_rules()).collect()
+    user.key_rules()
+        .chain(user.channel_rules())
+        .chain(user.database_rule())
+        .chain(user.command_rules())
+        .collect()
 }

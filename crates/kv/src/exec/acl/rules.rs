@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use super::{KeyPattern, PasswordHash, User, hash_password};
+use super::{Databases, KeyPattern, PasswordHash, User, hash_password};
 use crate::{
     FeatureLevel,
     exec::spec::{Access, Categories, Spec},
@@ -47,6 +47,9 @@ pub enum RuleError {
          Try 'resetchannels' to start with an empty list of channels"
     )]
     ChannelsAfterAll,
+    /// The rule names a database that doesn't exist.
+    #[error("The provided database ID is out of range")]
+    UnknownDatabase,
     /// The rule is a selector, which Pontoon doesn't support.
     #[error("selectors aren't supported: create another user for these permissions")]
     Selector,
@@ -177,7 +180,7 @@ impl User {
             // Accepted because Redis prints them in lists of rules. They have no effect: `RESTORE`
             // checks every payload, and there are no selectors.
             b"sanitize-payload" | b"skip-sanitize-payload" | b"clearselectors" => {}
-            _ => return Err(RuleError::Syntax),
+            _ => self.databases = Databases::parse(word).ok_or(RuleError::Syntax)??,
         }
         Ok(())
     }
@@ -196,7 +199,10 @@ impl User {
     }
 
     pub(crate) fn is_unrestricted(&self) -> bool {
-        self.commands.iter().all(|rule| rule.permits) && self.has_all_keys() && self.has_all_channels()
+        self.commands.iter().all(|rule| rule.permits)
+            && self.has_all_keys()
+            && self.has_all_channels()
+            && self.databases == Databases::ALL
     }
 
     pub(crate) fn has_all_keys(&self) -> bool {
@@ -261,9 +267,12 @@ impl User {
         self.commands.push(rule);
     }
 
-    /// Refuses a user whose rules name a category that doesn't exist at this level, because an
+    /// Refuses a user with a rule or a category that doesn't exist at this level, because an
     /// older binary couldn't load the user's record.
     pub(crate) fn check_level(&self, level: FeatureLevel) -> Result<(), RuleError> {
+        if self.database_rule().is_some_and(|rule| level < rule_level(&rule)) {
+            return Err(RuleError::Syntax);
+        }
         let is_known = |rule: &CommandRule| match rule.commands {
             Commands::Category(category) => Categories::at_level(level).contains(category),
             Commands::All | Commands::Named(..) => true,
@@ -285,6 +294,7 @@ impl User {
         rules.extend(self.key_rules());
         rules.extend((!self.has_all_channels()).then(|| "resetchannels".into()));
         rules.extend(self.channel_rules());
+        rules.extend(self.database_rule());
         rules.extend(self.command_rules());
         rules
     }
@@ -311,9 +321,23 @@ impl User {
         self.channels.iter().map(|pattern| [b"&", &pattern[..]].concat().into())
     }
 
+    /// The rule that restricts the user to some databases, such as `db=1,2` or `resetdbs`, or
+    /// `None` if the user may access all of them.
+    pub fn database_rule(&self) -> Option<Bytes> {
+        self.databases.rule()
+    }
+
     /// The rules on commands, such as `+@read` or `-keys`, in the order in which they apply.
     pub fn command_rules(&self) -> impl Iterator<Item = Bytes> {
         self.commands.iter().map(CommandRule::text)
+    }
+}
+
+/// Returns the feature level that introduced a rule's syntax. Below it, the rule is a syntax error.
+pub fn rule_level(rule: &[u8]) -> FeatureLevel {
+    match RULE_BYTES.contains(&rule.len()) && Databases::parse(rule).is_some() {
+        true => FeatureLevel::SEARCH,
+        false => FeatureLevel::FIRST,
     }
 }
 

@@ -4,9 +4,9 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{DEFAULT_USER, Denied, RuleError, User, UserId, hash_passwords};
+use super::{DEFAULT_USER, Denied, RuleError, User, UserId, hash_passwords, rule_level};
 use crate::{
-    CommandError, DecodeError, FeatureLevel, Index, Reader, Reply, StoreError,
+    CommandError, Database, DecodeError, FeatureLevel, Index, Reader, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
     data::overlay::Overlay,
     exec::spec::{ACL_DELUSER, ACL_SETUSER, Spec},
@@ -175,7 +175,7 @@ impl Users {
     }
 
     fn may_run(&self, user: &UserId, spec: &Spec) -> bool {
-        self.get(&user.name).is_some_and(|found| found.created == user.created && found.may_run(spec, &[]))
+        self.get(&user.name).is_some_and(|found| found.created == user.created && found.may_administer(spec))
     }
 
     fn has_record(&self, name: &[u8]) -> bool {
@@ -183,7 +183,7 @@ impl Users {
     }
 
     /// Applies rules to a user, which is created if it doesn't exist. `level` determines which
-    /// categories the rules may name.
+    /// rules and categories exist.
     ///
     /// # Errors
     ///
@@ -204,6 +204,9 @@ impl Users {
             CommandError::from(format!("ERR Error in ACL SETUSER modifier '{rule}': {error}"))
         };
         for rule in rules {
+            if level < rule_level(rule) {
+                return Err(refuse(rule, RuleError::Syntax));
+            }
             // Check the size after each rule, because the next rule is compared with all earlier
             // ones.
             user.change(rule)
@@ -233,7 +236,11 @@ impl User {
 
     fn manages_users(&self) -> bool {
         let can_authenticate = self.is_on && (self.needs_no_password || !self.passwords.is_empty());
-        can_authenticate && self.may_run(&ACL_SETUSER, &[])
+        can_authenticate && self.may_administer(&ACL_SETUSER)
+    }
+
+    fn may_administer(&self, spec: &Spec) -> bool {
+        self.may_run(spec, &[]) && self.databases.check(spec, Database::FIRST, &[]).is_ok()
     }
 }
 

@@ -11,7 +11,7 @@ macro_rules! flags {
         bitflags! {
             /// Properties of a command. Each is also a constant of this module, such as [`WRITE`].
             #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-            pub struct Flags: u32 { $($(#[doc = $doc])* const $name = 1 << $bit;)* }
+            pub struct Flags: u64 { $($(#[doc = $doc])* const $name = 1 << $bit;)* }
         }
         $($(#[doc = $doc])* pub const $name: Flags = Flags::$name;)*
     };
@@ -83,6 +83,13 @@ flags! {
     CHEAP = 30;
     /// The command moves keys to another database, so it needs room there, but no disk space.
     CROSSES_DATABASES = 31;
+    /// Among the arguments after the command's keys, every number is a database.
+    NAMES_DATABASES = 32;
+    /// The command needs access only to the databases that it names, if any. Without this flag, a
+    /// data command needs the selected database, and an admin command needs all of them.
+    NO_DATABASE = 33;
+    /// The command needs access to all databases.
+    ALL_DATABASES = 34;
 }
 
 bitflags! {

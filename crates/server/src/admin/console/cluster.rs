@@ -163,7 +163,11 @@ pub(super) async fn configuration(service: &Service, user: &User) -> Json {
     let listed = Setting::ALL.into_iter().filter(|setting| setting.is_listed(limits.get(*setting)));
     // Unlike `ACL LIST`, this leaves out the hashes of passwords.
     let describe = |user: &Arc<User>| {
-        let rules = user.key_rules().chain(user.channel_rules()).chain(user.command_rules());
+        let rules = user
+            .key_rules()
+            .chain(user.channel_rules())
+            .chain(user.database_rule())
+            .chain(user.command_rules());
         json!({
             "name": escape(user.name()),
             "is_on": user.is_on(),

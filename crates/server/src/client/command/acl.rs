@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_connection::copies;
 use pontoon_kv::{
     Change, Command, FeatureLevel,
-    acl::{Denied, RuleError, User, UserChange, Users, hash_passwords},
+    acl::{Denied, RuleError, User, UserChange, Users, hash_passwords, rule_level},
     registry::{self, *},
 };
 use pontoon_resp::Reply;
@@ -70,14 +70,18 @@ fn get_user(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
     let mut flags = vec![bulk(if user.is_on() { "on" } else { "off" })];
     flags.extend(user.needs_no_password().then(|| bulk("nopass")));
     let joined = |rules: &mut dyn Iterator<Item = Bytes>| bulk(rules.collect::<Vec<_>>().join(&b' '));
-    Ok(Reply::Map(vec![
+    let mut fields = vec![
         (bulk("flags"), Reply::Set(flags)),
         (bulk("passwords"), Reply::Array(user.password_hashes().map(bulk).collect())),
         (bulk("commands"), joined(&mut user.command_rules())),
         (bulk("keys"), joined(&mut user.key_rules())),
         (bulk("channels"), joined(&mut user.channel_rules())),
-        (bulk("selectors"), Reply::Array(Vec::new())),
-    ]))
+    ];
+    // Redis lacks this field, so only restricted users have it. Valkey leaves it empty for none.
+    let shown = |rule: Bytes| if rule == "resetdbs" { Bytes::new() } else { rule };
+    fields.extend(user.database_rule().map(|rule| (bulk("databases"), Reply::Bytes(shown(rule)))));
+    fields.push((bulk("selectors"), Reply::Array(Vec::new())));
+    Ok(Reply::Map(fields))
 }
 
 fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
@@ -91,6 +95,7 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
     // Check the rules here: the state machine gets passwords only as hashes, and doesn't know all
     // commands. So it would miss some errors.
     for rule in rules {
+        service.limits().check_level("a database rule", rule_level(rule))?;
         if let [sign @ (b'+' | b'-'), command @ ..] = &rule[..] {
             check_command(command, *sign == b'+', level).map_err(|error| {
                 let rule = String::from_utf8_lossy(rule);
@@ -201,7 +206,7 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
         }
         None => {
             let command = resolve(request)?;
-            user.check(&command.spec, &request[1..])
+            user.check(&command.spec, state.database, &request[1..])
         }
     };
     let shown = |name: &Bytes| String::from_utf8_lossy(name).into_owned();
@@ -211,6 +216,7 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
         Err(Denied::Command { command, .. }) => lacks(format!("run the '{command}' command")),
         Err(Denied::Key(key)) => lacks(format!("access the '{}' key", shown(&key))),
         Err(Denied::Channel(channel)) => lacks(format!("access the '{}' channel", shown(&channel))),
+        Err(Denied::Database(object)) => lacks(format!("access database {}", shown(&object))),
         Err(denied @ (Denied::SortOption(_) | Denied::TooLong)) => bulk(denied.to_string()),
     })
 }

@@ -26,7 +26,7 @@ pub(super) const COMMANDS: &[ServerCommand] =
     &[container("client", SUBCOMMANDS).summary("Inspects and manages connections")];
 
 const OWN: Class = class(&[NOSCRIPT, LOADING, STALE]).of(Categories::CONNECTION);
-const ALL: Class = OWN.and(ADMIN);
+const ALL: Class = OWN.and(ADMIN).and(NO_DATABASE);
 
 pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
     command("client|caching", 3, OWN, Handler::Action(tracking::caching))

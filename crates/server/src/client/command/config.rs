@@ -24,7 +24,7 @@ pub(super) const COMMANDS: &[ServerCommand] =
 const FLAGS: Class = class(&[ADMIN, NOSCRIPT, LOADING, STALE]);
 
 const SUBCOMMANDS: &[ServerCommand] = &[
-    command("config|get", -3, FLAGS, Handler::Reply(get))
+    command("config|get", -3, FLAGS.and(NO_DATABASE), Handler::Reply(get))
         .takes("<pattern>...")
         .summary("Returns settings and their values"),
     help("config|help"),

@@ -65,7 +65,7 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             Action::Reply(Reply::Ok)
         }
         Control::Watch(database, revision, key) => {
-            state.check(&WATCH, std::slice::from_ref(&key))?;
+            state.user.as_ref().ok_or(Reject::NoAuth)?.check(&WATCH, database, std::slice::from_ref(&key))?;
             Action::Reply(state.transaction.watch_since(database, &key, revision))
         }
         Control::Renew(position, names) => renew(position, names, pubsub::permit),

@@ -12,7 +12,7 @@ use super::{
 use crate::client::{service::Service, state::ConnectionState};
 
 pub(super) const COMMANDS: &[ServerCommand] = &[
-    command("role", 1, class(&[ADMIN, NOSCRIPT, LOADING, STALE, FAST]), Handler::Reply(role))
+    command("role", 1, class(&[ADMIN, NO_DATABASE, NOSCRIPT, LOADING, STALE, FAST]), Handler::Reply(role))
         .summary("Returns master, because every server accepts writes"),
     ServerCommand::new(WAIT, Handler::Reply(wait)),
     ServerCommand::new(WAITAOF, Handler::Reply(waitaof)),

@@ -30,7 +30,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     command("bgrewriteaof", 1, MANAGES, Handler::Reply(save)).summary(SAVES_NOTHING),
     command("bgsave", -1, MANAGES, Handler::Reply(save)).summary(SAVES_NOTHING),
     ServerCommand::new(INFO, Handler::Slow(info, info_with_keyspace)),
-    command("lastsave", 1, class(&[ADMIN, LOADING, STALE, FAST]), Handler::Reply(last_save))
+    command("lastsave", 1, class(&[ADMIN, NO_DATABASE, LOADING, STALE, FAST]), Handler::Reply(last_save))
         .summary("Returns the Unix time of the last backup, or 0"),
     container("module", MODULE).summary("Describes the built-in modules"),
     command("save", 1, MANAGES, Handler::Reply(save)).summary(SAVES_NOTHING),
@@ -42,8 +42,13 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
 
 const MODULE: &[ServerCommand] = &[
     help("module|help"),
-    command("module|list", 2, MANAGES, Handler::Reply(|_, _, service| Ok(modules::list(service.level()))))
-        .summary("Lists the Redis modules whose commands are built in"),
+    command(
+        "module|list",
+        2,
+        MANAGES.and(NO_DATABASE),
+        Handler::Reply(|_, _, service| Ok(modules::list(service.level()))),
+    )
+    .summary("Lists the Redis modules whose commands are built in"),
 ];
 
 /// Refuses to save. After an `OK`, a backup script would copy a dump file that doesn't exist.

@@ -1,7 +1,7 @@
 //! The table of the commands that a server answers itself.
 
 use bytes::Bytes;
-use pontoon_kv::{acl::User, registry::*};
+use pontoon_kv::{Database, acl::User, registry::*};
 use pontoon_resp::Reply;
 
 use super::{
@@ -114,9 +114,9 @@ pub(super) static SERVER_COMMANDS: [&[ServerCommand]; 15] = [
     transaction::COMMANDS,
 ];
 
-/// Checks whether a user may execute a command that the server answers itself.
+/// Checks whether a user may execute a keyless command that the server answers itself.
 pub(crate) fn check_permissions(user: &User, words: &[Bytes]) -> Result<(), Reject> {
-    Ok(user.check(&resolve(words)?.spec, &words[1..])?)
+    Ok(user.check(&resolve(words)?.spec, Database::FIRST, &words[1..])?)
 }
 
 /// Finds the command or the subcommand of a request, and checks the number of its arguments.

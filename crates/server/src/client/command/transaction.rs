@@ -64,7 +64,7 @@ fn push(
         return Ok(spec);
     }
     let command = resolve_for(words, is_proxied)?;
-    user.check(&command.spec, &words[1..])?;
+    user.check(&command.spec, queue.database, &words[1..])?;
     if matches!(command.handler, Handler::Action(_)) {
         return Err(Reject::NotInTransaction);
     }

@@ -83,10 +83,9 @@ impl Connection<'_> {
 async fn revoked(state: &mut ConnectionState, service: &Service) {
     let subcommand = Vec::from_iter(state.command.name.split('|').skip(1).map(Bytes::from));
     while state.update_permissions(service)
-        && state
-            .user
-            .as_ref()
-            .is_some_and(|user| user.is_on() && user.check(state.command, &subcommand).is_ok())
+        && state.user.as_ref().is_some_and(|user| {
+            user.is_on() && user.check(state.command, state.database, &subcommand).is_ok()
+        })
     {
         if state.users.changed().await.is_err() {
             return pending().await;

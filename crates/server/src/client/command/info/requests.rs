@@ -54,6 +54,7 @@ pub(super) fn stats(service: &Service) -> Fields {
         field("acl_access_denied_cmd", service.access_log.count("command")),
         field("acl_access_denied_key", service.access_log.count("key")),
         field("acl_access_denied_channel", service.access_log.count("channel")),
+        field("acl_access_denied_db", service.access_log.count("database")),
     ];
     fields.extend(pontoon_os::disk_written_bytes().map(|bytes| field("total_disk_written_bytes", bytes)));
     fields
