@@ -374,7 +374,7 @@ fn a_pipeline_gets_the_same_replies_as_on_a_direct_connection() {
 }
 
 #[test]
-fn a_failover_flushes_client_caches_and_ends_redirects() {
+fn a_failover_flushes_client_caches_and_keeps_redirects() {
     let mut cluster = Cluster::start(3, &[]);
     await_all(&cluster);
     let proxy = Proxy::start(&cluster, &[]);
@@ -390,7 +390,15 @@ fn a_failover_flushes_client_caches_and_ends_redirects() {
 
     cluster.kill(route(&cluster, &proxy));
     assert_eq!(caching.receive(), invalidation(Reply::Nil));
-    assert_eq!((redirecting.receive(), target.receive()), (None, None));
+    let message = |keys| Reply::Array(vec![bulk("message"), bulk("__redis__:invalidate"), keys]);
+    assert_eq!(target.receive(), Some(message(Reply::Nil)));
+    assert_eq!(redirecting.ask("CLIENT GETREDIR"), Reply::Integer(id));
+    // A failover may take several links, and each flush ends the tracking of the key.
+    cluster.wait_until("the target hears of a key", || {
+        redirecting.ask("GET other");
+        assert_eq!(writer.ask("SET other 1"), Reply::Ok);
+        target.receive().expect("the target stays connected") == message(Reply::Array(vec![bulk("other")]))
+    });
     caching.send(b"GET k\r\n").unwrap();
     // The proxy may need several links.
     assert_eq!(

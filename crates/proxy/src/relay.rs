@@ -32,6 +32,7 @@ mod merge;
 mod place;
 mod pops;
 mod queue;
+mod redirect;
 mod refusal;
 mod reorder;
 mod replies;
@@ -124,9 +125,10 @@ impl Relay {
         if !env.router.is_unsharded() {
             self.review_lanes(env);
         }
-        if self.client.lifecycle.is_aborting()
-            || self.client.context.has_redirect && self.lanes.active().link.state.stream().is_none()
-        {
+        if self.client.context.has_redirect || env.router.client_ids.is_target(self.client.context.relay) {
+            self.review_redirect(env);
+        }
+        if self.client.lifecycle.is_aborting() {
             self.disconnect(env);
         }
         if !self.is_authenticated() {

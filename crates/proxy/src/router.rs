@@ -20,9 +20,9 @@ use pontoon_resp::cluster::{Pins, ShardId, Shards, Slot};
 use tracing::{info, warn};
 
 pub use self::report::Counts;
-pub(crate) use self::report::register_metric;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
 use self::{client_ids::ClientIds, shard::Availability};
+pub(crate) use self::{client_ids::LinkPlace, report::register_metric};
 use crate::{
     logins::Logins,
     scripts::Scripts,
@@ -187,7 +187,7 @@ impl Router {
 
     /// Returns the relays that were woken since the last call.
     pub fn take_woken(&mut self) -> Woken {
-        let (mut granted, mut wakes_all) = (Vec::new(), false);
+        let (mut granted, mut wakes_all) = (mem::take(&mut self.client_ids.woken), false);
         for shard in self.shards_mut() {
             granted.append(&mut shard.sessions.woken);
             granted.append(&mut shard.barriers.woken);

@@ -288,3 +288,24 @@ fn a_server_that_drops_large_packets_causes_one_failover() {
     script.pass(120_000);
     assert_eq!(script.failovers(), ["unreachable"]);
 }
+
+#[test]
+fn a_redirect_follows_its_target_to_a_new_link() {
+    let state = |request: &str| ReportedState {
+        requests: vec![request.split(' ').map(|word| word.to_string().into()).collect()],
+        ..ReportedState::default()
+    };
+    let (mut script, tracking) = (Script::new(), format!("CLIENT TRACKING ON REDIRECT {}", (1u64 << 52) + 1));
+    script.connect_with(1, "HELLO 3", state("HELLO 3"));
+    script.connect_with(2, &tracking, state(&tracking));
+
+    // The source's link is healthy, but its invalidations would go nowhere.
+    assert_eq!(script.lose_link(1), ["1 < invalidate"]);
+    assert_eq!(script.send(2, "GET k"), ["1 < invalidate"]);
+    assert_eq!(script.pass(100), ["1 -> a", "a < HELLO 3"]);
+    assert_eq!(script.reply(1, "+OK;+OK"), ["1 < invalidate", "2 -> a", &format!("a < {tracking}")]);
+    assert_eq!(script.reply(2, "+OK;+OK"), ["a < GET k", "1 < invalidate"]);
+
+    script.close(1);
+    assert_eq!(script.lose_link(2), ["2 is closed"]);
+}

@@ -35,7 +35,7 @@ pub enum Notice {
     /// A cache invalidation, encoded for the client.
     Invalidation(Bytes),
     /// The connection is one end of a `CLIENT TRACKING` redirect. Both ends must be on the same
-    /// server, so the proxy has to close the connection rather than move it.
+    /// server, so the proxy has to move them together or close the connection.
     Redirect,
     /// The server is deliberately closing the connection, as after `CLIENT KILL`, and the proxy
     /// must disconnect its client too.

@@ -61,6 +61,7 @@ impl Options {
         let flags = flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, word)| word);
         let mut words: Vec<Bytes> =
             ["CLIENT", "TRACKING", "ON"].into_iter().chain(flags).map(Bytes::from).collect();
+        words.extend(self.redirect.iter().flat_map(|(id, _)| ["REDIRECT".into(), id.to_string().into()]));
         // The empty prefix includes all others, and would count as an overlap.
         if !self.prefixes.contains(&Bytes::new()) {
             words.extend(self.prefixes.iter().flat_map(|prefix| ["PREFIX".into(), prefix.clone()]));

@@ -128,6 +128,7 @@ impl Relay {
     pub fn end(&mut self, now: Duration, router: &mut Router) {
         let env = &mut Env { now, router };
         self.lanes.active_mut().abandon_pop(&mut self.client, env);
+        self.end_redirect(env.router);
         env.router.client_ids.on_end(self.client.context.relay);
         self.arrival.stop_waiting(env.router);
         self.end_writes(env);

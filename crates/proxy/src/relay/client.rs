@@ -16,6 +16,7 @@ use super::{
     merge::{advise_split, is_error},
     place::{Scope, is_word},
     queue::Queue,
+    redirect::Redirect,
     reorder::{INVALIDATE_ALL, Reorder, joined},
     request::PendingRequest,
 };
@@ -61,6 +62,9 @@ pub(super) struct Client {
     pub(super) scripts: Scripts,
     pub(super) lifecycle: Lifecycle,
     pub(super) login: Login,
+    pub(super) redirect: Option<Redirect>,
+    /// Whether a cache behind a `REDIRECT` may have missed an invalidation.
+    pub(super) is_redirect_stale: bool,
 }
 
 impl Client {
@@ -79,6 +83,8 @@ impl Client {
             scripts: Scripts::default(),
             lifecycle: Lifecycle::OPEN,
             login: Login::Missing,
+            redirect: None,
+            is_redirect_stale: false,
         }
     }
 
@@ -149,6 +155,7 @@ impl Client {
 
     /// Tells a client that caches keys to forget them all.
     pub(super) fn invalidate_cache(&mut self) {
+        self.is_redirect_stale |= self.context.has_redirect;
         if self.context.has_cache {
             self.pass_invalidation(INVALIDATE_ALL);
         }

@@ -21,6 +21,7 @@ use pontoon_resp::{
 };
 
 use super::{
+    intake::redirect_at,
     place::{is_word, slot_of},
     request,
 };
@@ -38,7 +39,7 @@ pub(super) struct Context {
     pub(super) database: u8,
     subscriptions: Set,
     pub(super) has_cache: bool,
-    /// Whether the connection is one end of a `REDIRECT`, which no other link can restore.
+    /// Whether the connection is one end of a [`REDIRECT`](super::redirect), or once was.
     pub(super) has_redirect: bool,
 }
 
@@ -77,9 +78,26 @@ impl Context {
         self.requests = state.requests;
         let selection = self.requests.iter().find(|words| is_word(words, 0, "select"));
         self.database = database(selection.and_then(|words| words.get(1)));
-        self.has_cache = state.has_cache;
+        let is_source = self.redirect_id().is_some();
+        self.has_cache = state.has_cache && !is_source;
+        self.has_redirect |= is_source;
         self.subscriptions.change(state.subscriptions);
         has_changed
+    }
+
+    /// The request that turns tracking on, if the client uses it.
+    pub(super) fn tracking(&self) -> Option<&Vec<Bytes>> {
+        self.requests.iter().find(|words| is_word(words, 0, "client") && is_word(words, 1, "tracking"))
+    }
+
+    /// The id of the client that receives this client's invalidations.
+    pub(super) fn redirect_id(&self) -> Option<u64> {
+        let words = self.tracking()?;
+        parse_integer(words.get(redirect_at(words)? + 1)?).map(i64::cast_unsigned)
+    }
+
+    pub(super) fn is_resp3(&self) -> bool {
+        self.requests.iter().any(|words| is_word(words, 0, "hello") && is_word(words, 1, "3"))
     }
 
     pub(super) fn has_login(&self) -> bool {
@@ -102,7 +120,7 @@ impl Context {
 
     /// Whether the client gets pushes, and so needs links while it has no requests.
     pub(super) fn listens(&self) -> bool {
-        self.is_subscriber() || self.has_cache
+        self.is_subscriber() || self.has_cache || self.has_redirect
     }
 
     /// Whether moving to a new link could break a `REDIRECT` or lose messages.

@@ -195,7 +195,7 @@ impl Intake {
 }
 
 /// The position of `REDIRECT` in `CLIENT TRACKING`. The next word names a client of one server.
-fn redirect_at(words: &[Bytes]) -> Option<usize> {
+pub(super) fn redirect_at(words: &[Bytes]) -> Option<usize> {
     let is = |at: usize, name: &str| is_word(words, at, name);
     if !(is(0, "client") && is(1, "tracking")) {
         return None;

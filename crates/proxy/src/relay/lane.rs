@@ -27,7 +27,7 @@ use super::{
     request::{Kind, PendingRequest, Progress},
     session::Session,
 };
-use crate::{Router, barriers::Barrier, sessions::Need};
+use crate::{Router, barriers::Barrier, router::LinkPlace, sessions::Need};
 
 #[derive(Debug)]
 pub(super) struct Lane {
@@ -183,8 +183,12 @@ impl Lane {
 
     /// Opens a link if there's none, and if a route suits the client.
     pub(super) fn open(&mut self, client: &Client, env: &mut Env) {
-        if let Some(route) = env.router.shard(self.shard).route()
-            && self.link.open(route.id, &client.context, env)
+        let route = match client.redirect {
+            Some(redirect) => redirect.link.map(|link| link.route),
+            None => env.router.shard(self.shard).route().map(|route| route.id),
+        };
+        if let Some(route) = route
+            && self.link.open(route, &client.context, env)
         {
             self.restoring_requests(client, env.router).iter().for_each(|words| self.link.restore(words));
             self.note_member(client, env.router);
@@ -223,7 +227,8 @@ impl Lane {
     /// Tells the router where a `REDIRECT` finds the client.
     pub(super) fn note_member(&self, client: &Client, router: &mut Router) {
         if let Some(stream) = self.link.state.stream() {
-            router.client_ids.on_link(client.context.relay, stream.server.member);
+            let link = LinkPlace { id: stream.id, route: stream.route, member: stream.server.member };
+            router.client_ids.on_link(client.context.relay, link);
         }
     }
 

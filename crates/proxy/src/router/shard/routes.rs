@@ -1,6 +1,6 @@
 //! The rules for choosing and leaving servers.
 //!
-//! A failover flushes client caches and closes both ends of a `REDIRECT`, so the router leaves a
+//! A failover flushes client caches and may close the ends of a `REDIRECT`, so the router leaves a
 //! server only after a [`Trouble`] has persisted while another server did better. Being first to
 //! answer isn't enough, because any server may be first after the proxy or the whole cluster
 //! stalls.
