@@ -25,8 +25,11 @@ use std::{
 
 use bytes::{Buf, BytesMut};
 
-use self::frame::{Header, Kind};
 pub use self::sizes::FrameBytes;
+use self::{
+    frame::{Header, Kind},
+    sizes::Batch,
+};
 
 /// Identifies a stream on its connection. The proxy chooses it, and never reuses it.
 pub type StreamId = u64;
@@ -70,6 +73,7 @@ pub struct Multiplexer {
     streams: HashMap<StreamId, State>,
     unread_bytes: usize,
     output: Output,
+    pub(crate) batch: Batch,
     /// The streams that are waiting for their turn, each with the size of its frame.
     line: VecDeque<(StreamId, usize)>,
     /// The latest shared frames, newest first.
@@ -130,6 +134,7 @@ impl Multiplexer {
             streams: HashMap::new(),
             unread_bytes: 0,
             output: Output::default(),
+            batch: Batch::new(frame_bytes),
             line: VecDeque::new(),
             history: VecDeque::new(),
             pool: Pool::default(),
@@ -187,7 +192,7 @@ impl Multiplexer {
             length = length.min(credit.max(1));
         }
         let has_turn = stream.turn == Turn::Granted
-            || self.output.bytes.len() < self.frame_bytes.congested() && self.line.is_empty()
+            || self.output.bytes.len() < self.batch.bytes && self.line.is_empty()
             || self.output.bytes.len() < self.frame_bytes.full() && length <= self.frame_bytes.short();
         if length > credit || !has_turn {
             if length <= credit && stream.turn == Turn::None {
@@ -299,7 +304,7 @@ impl Multiplexer {
         self.output.driver.get_or_insert_with(|| waker.clone());
         mem::swap(sending, &mut self.output.bytes);
         let mut granted = 0;
-        while granted < self.frame_bytes.congested()
+        while granted < self.batch.bytes
             && let Some((id, length)) = self.line.pop_front()
         {
             if let Some(stream) = self.streams.get_mut(&id) {

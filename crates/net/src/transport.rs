@@ -10,6 +10,7 @@ use std::{
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll, ready},
+    time::Instant,
 };
 
 use bytes::{Buf, BytesMut};
@@ -52,6 +53,8 @@ pub struct Transport {
     yields: u32,
     /// Whether TLS may have bytes that the socket hasn't taken.
     needs_flush: bool,
+    /// When the socket first refused a part of `sending`.
+    blocked_since: Option<Instant>,
 }
 
 impl Streams {
@@ -180,6 +183,7 @@ impl Transport {
             sent_bytes: 0,
             yields: 0,
             needs_flush: false,
+            blocked_since: None,
         }
     }
 
@@ -260,7 +264,9 @@ impl Transport {
         self.streams.lock().take_output(&mut self.sending, context.waker());
         self.needs_flush = !self.sending.is_empty();
         self.sent_bytes += self.sending.len() as u64;
-        self.poll_flush(context)
+        let flushed = self.poll_flush(context);
+        self.blocked_since = flushed.is_pending().then(Instant::now);
+        flushed
     }
 
     fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -268,6 +274,8 @@ impl Transport {
             ready!(pin!(self.writer.write_all_buf(&mut self.sending)).poll(context))?;
             ready!(Pin::new(&mut self.writer).poll_flush(context))?;
             self.needs_flush = false;
+            let blocked = self.blocked_since.take().map(|since| since.elapsed());
+            self.streams.lock().batch.on_sent(blocked.unwrap_or_default());
         }
         Poll::Ready(Ok(()))
     }

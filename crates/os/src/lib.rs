@@ -11,7 +11,7 @@ mod system;
 
 pub use system::{
     ThreadClock, allocated_bytes, disk_written_bytes, evict_from_page_cache, limit_unacknowledged,
-    open_files, peak_resident_bytes, resident_bytes, return_large_blocks, thread_sleeps,
+    limit_unsent, open_files, peak_resident_bytes, resident_bytes, return_large_blocks, thread_sleeps,
 };
 
 /// Returns the machine's physical memory, in bytes.

@@ -74,6 +74,12 @@ pub fn limit_unacknowledged(socket: &impl AsFd, limit: Duration) -> io::Result<(
     SockRef::from(socket).set_tcp_user_timeout(Some(limit))
 }
 
+/// Makes a TCP socket refuse writes while about `bytes` are waiting to be sent. Data in flight
+/// doesn't count. This is best effort.
+pub fn limit_unsent(socket: &impl AsFd, bytes: u32) {
+    let _ = SockRef::from(socket).set_tcp_notsent_lowat(bytes);
+}
+
 /// Drops a synced file from the page cache, so that the next read hits the disk. This is best
 /// effort.
 pub fn evict_from_page_cache(file: &fs::File) {

@@ -46,6 +46,8 @@ pub fn limit_unacknowledged(_: &impl AsFd, _: Duration) -> io::Result<()> {
     Ok(())
 }
 
+pub fn limit_unsent(_: &impl AsFd, _: u32) {}
+
 pub fn evict_from_page_cache(_: &fs::File) {}
 
 pub fn return_large_blocks(_: usize) {}

@@ -1,5 +1,7 @@
 //! The windows and thresholds of a multiplexed connection.
 
+use std::time::Duration;
+
 use super::Side;
 
 /// The maximum frame payload in bytes, from which all other sizes are derived. Both sides must use
@@ -32,7 +34,7 @@ impl FrameBytes {
         self.0 * 22
     }
 
-    /// The pending output at which streams begin to take turns.
+    /// The pending output at which streams begin to take turns, on a fast link.
     pub(super) fn congested(self) -> usize {
         self.0 * 8
     }
@@ -44,5 +46,42 @@ impl FrameBytes {
 
     pub(super) fn short(self) -> usize {
         self.0 / 32
+    }
+}
+
+/// The amount of output that is handed to the socket at a time. A short write waits behind up to
+/// two batches, so they shrink to one frame on a slow link. Large batches save system calls.
+#[derive(Debug)]
+pub(crate) struct Batch {
+    pub(super) bytes: usize,
+    sizes: FrameBytes,
+}
+
+impl Batch {
+    const BLOCKED_MAX: Duration = Duration::from_millis(2);
+
+    pub(super) fn new(sizes: FrameBytes) -> Batch {
+        Batch { bytes: sizes.congested(), sizes }
+    }
+
+    /// Records for how long the socket has refused the previous batch.
+    pub(crate) fn on_sent(&mut self, blocked: Duration) {
+        let wanted =
+            if blocked > Batch::BLOCKED_MAX { self.bytes / 2 } else { self.bytes + self.sizes.0 / 4 };
+        self.bytes = wanted.clamp(self.sizes.0, self.sizes.congested());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_shrink_on_a_slow_link_and_recover() {
+        let mut batch = Batch::new(FrameBytes::DEFAULT);
+        for (blocked_ms, bytes) in [(10, 32 << 10), (0, 256 << 10)] {
+            (0..30).for_each(|_| batch.on_sent(Duration::from_millis(blocked_ms)));
+            assert_eq!(batch.bytes, bytes);
+        }
     }
 }

@@ -73,19 +73,19 @@ pub(crate) async fn serve(
             None => return Ok(()),
             Some(Accepted::Plain(stream)) => {
                 let (mut reader, mut writer) = stream.into_split();
-                (
-                    connection.run(&mut reader, &mut writer, stop.clone()).await,
-                    (Box::new(reader), Box::new(writer)),
-                )
+                let served = connection.run(&mut reader, &mut writer, stop.clone()).await;
+                connection.prepare_transport(reader.as_ref());
+                (served, (Box::new(reader), Box::new(writer)))
             }
             Some(Accepted::Tls(stream, certificate)) => {
                 _certificate = certificate;
                 connection.host.output = Output::for_buffered_writer();
                 let (mut reader, mut writer) = tokio::io::split(stream);
-                (
-                    connection.run(&mut reader, &mut writer, stop.clone()).await,
-                    (Box::new(reader), Box::new(writer)),
-                )
+                let served = connection.run(&mut reader, &mut writer, stop.clone()).await;
+                let stream = reader.unsplit(writer);
+                connection.prepare_transport(stream.get_ref().0);
+                let (reader, writer) = tokio::io::split(stream);
+                (served, (Box::new(reader), Box::new(writer)))
             }
         };
         match connection.host.state.exit {

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use pontoon_net::{Stream, Streams, Transport, multiplexer::Side, unauthenticated::Unauthenticated};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
     sync::watch,
     task::JoinSet,
     time::{Instant, sleep_until},
@@ -27,6 +28,7 @@ use crate::{
         clients::ClientInfo,
         listener::{Admitted, FULL, admit, log_panic},
         service::Service,
+        state::Exit,
     },
     core::{
         memory::{LARGE_REPLY_BYTES, Usage},
@@ -40,6 +42,9 @@ const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum input from a single read on a transport.
 const FRESH_BYTES_MAX: usize = 512 << 10;
+
+/// Limit on the kernel's send queue, in which a short reply can't overtake a download.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 pub(super) type Socket = (Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>);
 
@@ -77,6 +82,15 @@ impl Multiplexed<'_> {
         const NEGLIGIBLE_BYTES: usize = 4 << 10;
         let is_in_line = output_bytes > NEGLIGIBLE_BYTES && self.login.is_some() && self.stream.has_credit();
         if is_in_line { output_bytes.min(LARGE_REPLY_BYTES) } else { 0 }
+    }
+}
+
+impl Connection<'_> {
+    /// Tunes the socket if the connection is about to become a transport.
+    pub(super) fn prepare_transport(&self, socket: &TcpStream) {
+        if self.host.state.exit == Some(Exit::Streams) {
+            pontoon_os::limit_unsent(socket, UNSENT_BYTES_MAX);
+        }
     }
 }
 
