@@ -113,6 +113,7 @@ fn links_share_a_socket_but_fail_independently() {
     };
     assert_eq!(field(&mut first, "fd="), field(&mut second, "fd="));
     let [killed, spared] = [&mut first, &mut second].map(|client| field(client, "addr="));
+    assert!(killed.starts_with("127.0.0.1:"), "tools can't parse {killed}");
     assert_eq!(cluster.connect(1).ask(&format!("CLIENT KILL ADDR {killed}")), Reply::Integer(1));
     assert!(first.is_closed());
     assert_eq!(field(&mut second, "addr="), spared, "the neighbor still has its link");

@@ -29,6 +29,7 @@ pub(crate) mod permissions;
 mod service;
 mod state;
 mod statistics;
+mod stream_addresses;
 
 use pontoon_connection::reply;
 

@@ -25,6 +25,7 @@ use super::{
     monitors::Monitors,
     permissions,
     statistics::Statistics,
+    stream_addresses::StreamAddresses,
 };
 use crate::{
     Settings,
@@ -60,6 +61,7 @@ pub struct Service {
     pub(crate) monitors: Arc<Monitors>,
     pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) clients: Arc<Clients>,
+    pub(super) stream_addresses: Arc<StreamAddresses>,
     pub(crate) members: Arc<MemberQueries>,
     /// Settings that clients may change (`CONFIG SET`).
     pub(crate) adjustable: Adjustable,
@@ -108,6 +110,7 @@ impl Service {
             slow_log: SlowLog::default(),
             monitors: Arc::default(),
             clients: Arc::default(),
+            stream_addresses: Arc::default(),
             abandoned: Arc::default(),
             places: Arc::default(),
             access_log: AccessLog::default(),

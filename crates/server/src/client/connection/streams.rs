@@ -6,7 +6,6 @@
 use std::{
     io::{self, IoSlice},
     mem,
-    net::{IpAddr, SocketAddr, SocketAddrV6},
     sync::Arc,
     task::Waker,
     time::Duration,
@@ -29,6 +28,7 @@ use crate::{
         listener::{Admitted, FULL, admit, log_panic},
         service::Service,
         state::Exit,
+        stream_addresses::{StreamAddress, block_of},
     },
     core::{
         memory::{LARGE_REPLY_BYTES, Usage},
@@ -173,17 +173,18 @@ impl Origin {
         }
     }
 
-    fn admit(&self, stream: &Stream) -> Option<Admitted> {
+    fn admit(&self, stream: &Stream) -> Option<(Admitted, StreamAddress)> {
         let ClientInfo { address, local_address, file_descriptor, .. } = *self.client;
-        admit(
-            &self.service,
-            (address_of(stream, address), local_address),
-            file_descriptor,
-            Some(&self.reactor),
-        )
+        let block = block_of(self.service.settings.node, &self.service.core.members());
+        let own = self.service.stream_addresses.reserve(address, stream.id(), block);
+        Some((admit(&self.service, (own.address, local_address), file_descriptor, Some(&self.reactor))?, own))
     }
 
-    async fn serve_stream(self: Arc<Origin>, stream: Stream, admitted: Admitted) {
+    async fn serve_stream(
+        self: Arc<Origin>,
+        stream: Stream,
+        (admitted, _address): (Admitted, StreamAddress),
+    ) {
         self.reactor.pace_arrival().await;
         let Admitted { place: _place, client, unauthenticated, core } = admitted;
         let mut connection = Connection::new(&self.service, core, &client, unauthenticated);
@@ -193,14 +194,4 @@ impl Origin {
         }
         log_end(connection.run(&stream, &stream, self.stop.clone()).await, client.address, &self.service);
     }
-}
-
-/// Gives a stream an address of its own, so that `CLIENT KILL ADDR` spares its neighbors: that of
-/// the transport, with the stream's id as an IPv6 zone, such as `[::ffff:10.0.0.5%17]:41822`.
-fn address_of(stream: &Stream, transport: SocketAddr) -> SocketAddr {
-    let ip = match transport.ip() {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-        IpAddr::V6(ip) => ip,
-    };
-    SocketAddrV6::new(ip, transport.port(), 0, stream.id() as u32).into()
 }
