@@ -120,6 +120,7 @@ fn a_large_reply_is_interleaved_with_other_streams() {
 #[test]
 fn a_shared_frame_crosses_the_connection_once() {
     let (mut server, mut proxy) = connected(100);
+    pass(&mut server, &mut proxy);
     proxy.close(0);
     assert!((0..100).all(|id| write(&mut server, id, &[7; 64], true)));
     assert_eq!(pass(&mut server, &mut proxy), 64 + 100 * 3);
