@@ -160,12 +160,13 @@ fn keys_larger_than_the_limit_are_evicted_first() {
 #[test]
 fn volatile_evicts_only_keys_with_a_ttl() {
     let (mut group, mut evictor) = (overrun(Limits::DEFAULT, 50), evictor());
-    set_quota(&mut group, 0, 50 * KEY_BYTES, Volatile);
     group.run("HSETEX hash EX 100 FIELDS 1 f v");
     group.execute(set("huge", [0; 6_000]));
     let persistent_bytes = size(&group, 0);
+    fill(&mut group, 200..300, "");
+    set_quota(&mut group, 0, 50 * KEY_BYTES, Volatile);
     settle(&mut evictor, &mut group);
-    fill(&mut group, 200..300, " EX 100");
+    execute_all(&mut group, (200..300).map(|number| command(&format!("EXPIRE {} 100", key(number)))));
     assert_eq!(sweep(&mut evictor, &group), Sweep::Idle, "the evictor backs off after a fruitless search");
     group.idle(1_000);
     settle(&mut evictor, &mut group);
