@@ -235,9 +235,9 @@ mod tests {
         let direct = subscribe(Subscription::in_all_shards(subscribers.clone()), Topic::Pattern);
         assert!(subscribers.want_other_shards());
         subscribers.deliver_foreign(b"c", b"");
+        assert_eq!([&proxied, &of_shard, &direct].map(Subscription::has_messages), [false, false, true]);
         subscribers.on_foreign_gap();
-        let effects = [&proxied, &of_shard, &direct].map(|it| (it.has_messages(), it.mailbox.has_failed()));
-        assert_eq!(effects, [(false, false), (false, false), (true, true)]);
+        assert_eq!([&proxied, &of_shard, &direct].map(|it| it.mailbox.has_failed()), [false, false, true]);
         drop(direct);
         assert!(!subscribers.want_other_shards());
     }
