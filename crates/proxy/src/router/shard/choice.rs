@@ -7,22 +7,14 @@ use std::time::Duration;
 
 use pontoon_connection::protocol::{Condition, Role};
 
-use super::{
-    Counts, Route, RouteId, Shard, Trouble,
-    latency::{Summary, WINDOW},
-    probe::Probe,
-};
+use super::{Counts, Route, RouteId, Shard, Trouble, latency::WINDOW, probe::Probe};
 use crate::timing::DOUBT_AFTER;
 
 /// How long another server must stay better. By then, all older samples have left the window.
 pub(super) const PATIENCE: Duration = WINDOW.saturating_add(Duration::from_secs(1));
 
-/// Recent round trips within one zone differ by less than this.
+/// Round trips within one zone differ by less than this.
 const ZONE_MARGIN: Duration = Duration::from_micros(500);
-
-/// The best round trips ever seen within one zone differ by less than this. The zones of a region
-/// can be as little as 0.3 ms apart.
-const BEST_ZONE_MARGIN: Duration = Duration::from_micros(150);
 
 /// A latency difference that is significant even if the samples are few or include server time.
 const NOISE_MARGIN: Duration = Duration::from_millis(10);
@@ -110,10 +102,7 @@ fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
     let (own_trips, other_trips) = own.round_trips.summary.zip(other.round_trips.summary)?;
     let (own_reads, other_reads) = own.reads.summary.zip(other.reads.summary)?;
     let is_as_near = |other: Duration, own: Duration| other <= own + own / 8 + ZONE_MARGIN / 2;
-    if is_farther(own, other) && other_reads.min <= own_reads.min + NOISE_MARGIN
-        || has_always_been_farther(own_trips, other_trips)
-            && other_reads.min + BEST_ZONE_MARGIN < own_reads.min
-    {
+    if is_farther(own, other) && other_reads.min <= own_reads.min + NOISE_MARGIN {
         Some(Trouble::Far)
     } else if other.role() != Some(Role::Leader) {
         None
@@ -124,56 +113,11 @@ fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
         // The leader has more work than a follower, so its queues must not count.
         let is_near_now =
             is_as_near(other_trips.floor, own_trips.min) && other_trips.min <= own_trips.min + NOISE_MARGIN;
-        let is_in_zone = is_as_near(other_trips.min_ever, own_trips.min_ever)
-            && !has_always_been_farther(other_trips, own_trips);
-        (is_near_now && is_in_zone).then_some(Trouble::Follower)
+        (is_near_now && is_as_near(other_trips.min_ever, own_trips.min_ever)).then_some(Trouble::Follower)
     }
 }
 
 fn is_farther(one: &Probe, other: &Probe) -> bool {
     let trips = one.round_trips.summary.zip(other.round_trips.summary);
     trips.is_some_and(|(one, other)| one.floor > other.min + other.min / 2 + ZONE_MARGIN)
-}
-
-/// Detects distances that are too small for [`is_farther`], which has to allow for load. The best
-/// round trips only ever fall, so this comparison settles instead of flapping.
-fn has_always_been_farther(one: Summary, other: Summary) -> bool {
-    one.min_ever > other.min_ever + other.min_ever / 2 + BEST_ZONE_MARGIN
-}
-
-#[cfg(test)]
-mod tests {
-    use pontoon_connection::protocol::{ApplyState, Status};
-
-    use super::*;
-
-    /// A server whose heartbeats take these times, plus up to 0.3 ms of queueing.
-    fn probe(role: Role, round_trip_us: u64, read_us: u64) -> Probe {
-        let (condition, apply_state) = (Condition::Healthy, ApplyState::Current);
-        let mut probe = Probe::default();
-        for number in 0..40 {
-            let at = |us: u64| Duration::from_micros(number * 100_000 + us);
-            probe.begin_heartbeat(at(0), Duration::ZERO);
-            let status = Status { role, condition, apply_state, connections: 0, connections_max: 100 };
-            probe.on_status(status, at(round_trip_us + number % 4 * 100));
-            probe.on_served(at(read_us + number % 4 * 100));
-        }
-        probe
-    }
-
-    #[test]
-    fn the_local_follower_wins_at_any_distance_between_zones() {
-        for apart_us in [250, 400, 1000, 2000, 40_000] {
-            let leader = probe(Role::Leader, 100 + apart_us, 200 + 2 * apart_us);
-            let local = probe(Role::Follower, 100, 200 + apart_us);
-            assert!(drawback(&leader, &local) == Some(Trouble::Far), "{apart_us}");
-            assert!(drawback(&local, &leader).is_none(), "{apart_us}");
-        }
-    }
-
-    #[test]
-    fn a_busy_leader_in_the_same_zone_is_kept() {
-        // A follower's reads wait for the leader, too.
-        assert!(drawback(&probe(Role::Leader, 500, 600), &probe(Role::Follower, 100, 600)).is_none());
-    }
 }
