@@ -1,5 +1,7 @@
 //! Voluntary failovers to a nearer or faster server.
 
+use std::time::Duration;
+
 use pontoon_connection::protocol::{Announcement, Changes, Condition, Notice, ReportedState, Role};
 
 use crate::script::{NOTHING, Script, Server};
@@ -29,6 +31,56 @@ fn a_proxy_starts_in_its_own_zone_and_returns_there() {
     script.set(&["c"], Server::Serves(Role::Follower));
     script.pass(60_000);
     assert_eq!((script.route(), script.failovers()), ("c", vec!["far", "unreachable"]));
+}
+
+/// A proxy beside the follower c, with `distance_us` as the round trip between any two servers.
+fn in_zones(distance_us: u64) -> Script {
+    let mut script = Script::with(&["a:1", "b:1", "c:1"], None);
+    for (server, own_us) in [("a", distance_us), ("b", distance_us), ("c", 0)] {
+        script.profile(server).extra = [100 + own_us, 100 + distance_us].map(Duration::from_micros);
+        script.profile(server).noise_us = 306;
+    }
+    script
+}
+
+#[test]
+fn a_proxy_settles_in_its_own_zone_at_realistic_distances() {
+    for distance_us in [300, 400, 700, 1_000, 2_000] {
+        let mut script = in_zones(distance_us);
+        script.pass(15_000);
+        assert_eq!(script.route(), "c", "{distance_us}");
+        // The proxy's own load makes c respond later than the idle servers, on average.
+        script.profile("c").noise_us = 3_000;
+        script.pass(120_000);
+        assert_eq!(script.route(), "c", "{distance_us}");
+        assert!(script.failovers().iter().all(|reason| *reason == "far"), "{distance_us}");
+    }
+}
+
+#[test]
+fn a_proxy_leaves_its_own_zone_only_while_that_server_is_degraded() {
+    let mut script = in_zones(400);
+    script.pass(30_000);
+    script.profile("c").round_trip_ms = 5;
+    for _ in 0..8 {
+        script.pass(12_000);
+        assert_eq!(script.route(), "a");
+    }
+    script.profile("c").round_trip_ms = 0;
+    script.pass(15_000);
+    assert_eq!(script.route(), "c");
+}
+
+#[test]
+fn within_one_zone_neither_noise_nor_a_busy_leader_looks_like_distance() {
+    for (wait_us, noise_us) in [(0, 306), (500, 10_006)] {
+        let mut script = in_zones(0);
+        script.profile("a").extra[0] += Duration::from_micros(wait_us);
+        script.profile("a").noise_us = noise_us;
+        script.pass(120_000);
+        assert_eq!(script.route(), "a");
+        assert!(!script.failovers().contains(&"far"));
+    }
 }
 
 #[test]

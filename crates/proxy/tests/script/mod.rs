@@ -53,6 +53,10 @@ pub struct Profile {
     pub queue_ms: u64,
     /// Time that the server needs to confirm a read.
     pub read_ms: u64,
+    /// Additional time for both a round trip and the confirmation of a read.
+    pub extra: [Duration; 2],
+    /// Each round trip takes up to this much longer.
+    pub noise_us: u64,
     pub loses_large_packets: bool,
     pub condition: Condition,
     /// The arguments of the proxy's latest heartbeat.
@@ -263,13 +267,22 @@ impl Script {
     pub fn pass(&mut self, ms: u64) -> Vec<String> {
         let (end, mut lines) = (self.now + Duration::from_millis(ms), Vec::new());
         while self.now < end {
-            self.now += STEP;
+            self.now = self.next_response().min(self.now + STEP);
             let due: Vec<u64> =
                 self.timers.extract_if(.., |_, at| *at <= self.now).map(|(client, _)| client).collect();
             lines.extend(self.run_router());
             lines.extend(due.into_iter().flat_map(|client| self.advance(client)));
         }
         lines
+    }
+
+    /// The time of the next response from a server whose timing is finer than a step.
+    fn next_response(&self) -> Duration {
+        let times = self.connections.values().filter_map(|(name, requests)| {
+            let (profile, (arrival, _)) = self.profiles.get(name).zip(requests.front())?;
+            (profile.noise_us > 0).then(|| [*arrival, *arrival + profile.extra[1]])
+        });
+        times.flatten().filter(|at| *at > self.now).min().unwrap_or(Duration::MAX)
     }
 
     fn settle(&mut self, client: u64) -> Vec<String> {
@@ -314,6 +327,8 @@ impl Script {
         self.requests += 1;
         let queued_ms = self.requests * 37 % (profile.queue_ms + 1);
         let mut arrival = self.now + Duration::from_millis(profile.round_trip_ms + queued_ms);
+        arrival +=
+            profile.extra[0] + Duration::from_micros(self.requests.pow(2) * 37 % (profile.noise_us + 1));
         if let WireRequest::Plain(words) = &request
             && let Some(Control::Ping { proxy, is_padded }) = Control::parse(words)
         {
@@ -338,7 +353,7 @@ impl Script {
         let slots = slots_of(name, self.has_split);
         let bulk = |text: &str| Reply::Bytes(Bytes::copy_from_slice(text.as_bytes()));
         let mut replies = Vec::new();
-        let Profile { condition, read_ms, .. } = *self.profiles.entry(name.clone()).or_default();
+        let Profile { condition, read_ms, extra, .. } = *self.profiles.entry(name.clone()).or_default();
         while let Some((arrival, request)) = requests.front().filter(|(arrival, _)| *arrival <= self.now) {
             if !matches!(request, WireRequest::Identify | WireRequest::Members | WireRequest::Shards) {
                 let apply_state = match server {
@@ -349,7 +364,7 @@ impl Script {
                 let status = Status { role, condition, apply_state, connections, connections_max: 100 };
                 replies.push(Notice::Status(status).into());
                 if matches!(server, Server::Waits(_) | Server::Busy | Server::LongWrite)
-                    || self.now < *arrival + Duration::from_millis(read_ms)
+                    || self.now < *arrival + Duration::from_millis(read_ms) + extra[1]
                 {
                     break;
                 }

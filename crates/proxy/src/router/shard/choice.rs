@@ -13,8 +13,11 @@ use crate::timing::DOUBT_AFTER;
 /// How long another server must stay better. By then, all older samples have left the window.
 pub(super) const PATIENCE: Duration = WINDOW.saturating_add(Duration::from_secs(1));
 
-/// Round trips within one zone differ by less than this.
-const ZONE_MARGIN: Duration = Duration::from_micros(500);
+/// The best round trips to servers in one zone differ by less than this.
+const ZONE_MARGIN: Duration = Duration::from_micros(150);
+
+/// Like [`ZONE_MARGIN`], for the few samples of one window.
+const WINDOW_MARGIN: Duration = Duration::from_micros(500);
 
 /// A latency difference that is significant even if the samples are few or include server time.
 const NOISE_MARGIN: Duration = Duration::from_millis(10);
@@ -101,7 +104,7 @@ fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
     }
     let (own_trips, other_trips) = own.round_trips.summary.zip(other.round_trips.summary)?;
     let (own_reads, other_reads) = own.reads.summary.zip(other.reads.summary)?;
-    let is_as_near = |other: Duration, own: Duration| other <= own + own / 8 + ZONE_MARGIN / 2;
+    let is_as_near = |other: Duration, own: Duration| other <= own + own / 8 + WINDOW_MARGIN / 2;
     if is_farther(own, other) && other_reads.min <= own_reads.min + NOISE_MARGIN {
         Some(Trouble::Far)
     } else if other.role() != Some(Role::Leader) {
@@ -113,11 +116,29 @@ fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
         // The leader has more work than a follower, so its queues must not count.
         let is_near_now =
             is_as_near(other_trips.floor, own_trips.min) && other_trips.min <= own_trips.min + NOISE_MARGIN;
-        (is_near_now && is_as_near(other_trips.min_ever, own_trips.min_ever)).then_some(Trouble::Follower)
+        let is_same_zone = is_as_near(other_trips.min_ever, own_trips.min_ever)
+            && detour(other, own).is_some_and(|detour| detour <= ZONE_MARGIN / 2);
+        (is_near_now && is_same_zone).then_some(Trouble::Follower)
     }
 }
 
+/// Whether `one` is in a farther zone than `other`, or its network has degraded.
 fn is_farther(one: &Probe, other: &Probe) -> bool {
-    let trips = one.round_trips.summary.zip(other.round_trips.summary);
-    trips.is_some_and(|(one, other)| one.floor > other.min + other.min / 2 + ZONE_MARGIN)
+    let (Some(trips), Some(other_trips)) = (one.round_trips.summary, other.round_trips.summary) else {
+        return false;
+    };
+    // A server that has been overloaded all along has a poor best time too, but its samples vary.
+    let is_in_farther_zone = detour(one, other).is_some_and(|detour| detour > ZONE_MARGIN.max(trips.noise))
+        && trips.min > other_trips.min;
+    is_in_farther_zone || trips.floor > other_trips.min + other_trips.min / 2 + WINDOW_MARGIN
+}
+
+/// Returns the time that both a round trip and a read lose by going to `one` instead of `other`,
+/// beyond a tolerance. This compares the best times ever, so moving load around can't change it.
+fn detour(one: &Probe, other: &Probe) -> Option<Duration> {
+    let (trips, other_trips) = one.round_trips.summary.zip(other.round_trips.summary)?;
+    let (reads, other_reads) = one.reads.summary.zip(other.reads.summary)?;
+    let trip_loss = trips.min_ever.saturating_sub(other_trips.min_ever);
+    let read_loss = reads.min_ever.saturating_sub(other_reads.min_ever);
+    Some(trip_loss.min(read_loss).saturating_sub(other_trips.min_ever / 4))
 }

@@ -27,6 +27,8 @@ pub(super) struct Summary {
     pub(super) floor: Duration,
     pub(super) min: Duration,
     pub(super) max: Duration,
+    /// The spread of the fastest quarter of the samples, which shows how uncertain `min` is.
+    pub(super) noise: Duration,
     /// The longest queueing delay, ignoring delays long enough to be a lost packet.
     pub(super) jitter: Duration,
     /// The lowest `min` so far, which no later load can raise.
@@ -44,6 +46,7 @@ impl Latency {
             floor: min.saturating_sub((upper_quartile - min) * 2),
             min,
             max: times[times.len() - 1],
+            noise: times[times.len() / 4] - min,
             jitter: times
                 .iter()
                 .map(|time| *time - min)
