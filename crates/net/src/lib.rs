@@ -10,6 +10,7 @@
 pub mod multiplexer;
 mod reload;
 mod socket;
+pub mod task;
 pub mod tls;
 mod transport;
 pub mod unauthenticated;

@@ -23,6 +23,7 @@ use std::{
     task::{Poll, Waker},
 };
 
+use ahash::RandomState;
 use bytes::{Buf, BytesMut};
 
 pub use self::sizes::FrameBytes;
@@ -43,9 +44,6 @@ const CROWD_STREAMS: usize = 256;
 /// Maximum number of frames that a server receives in one step. Each may wake a task, and the
 /// thread's heartbeats have to wait for all of those.
 const STEP_FRAMES_MAX: usize = 256;
-
-/// A drained stream frees a buffer that is larger than this.
-const IDLE_BYTES_MAX: usize = 4 << 10;
 
 /// An end of a connection. Only a proxy opens streams, and only a server shares frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,7 +68,7 @@ pub enum Side {
 pub struct Multiplexer {
     side: Side,
     frame_bytes: FrameBytes,
-    streams: HashMap<StreamId, State>,
+    streams: HashMap<StreamId, State, RandomState>,
     unread_bytes: usize,
     output: Output,
     pub(crate) batch: Batch,
@@ -131,7 +129,7 @@ impl Multiplexer {
         Multiplexer {
             side,
             frame_bytes,
-            streams: HashMap::new(),
+            streams: HashMap::with_hasher(RandomState::new()),
             unread_bytes: 0,
             output: Output::default(),
             batch: Batch::new(frame_bytes),
@@ -262,7 +260,7 @@ impl Multiplexer {
         if stream.consumed >= due {
             self.output.push(Header(Kind::Credit, id, mem::take(&mut stream.consumed)));
         }
-        if stream.inbox.is_empty() && stream.inbox.try_reclaim(IDLE_BYTES_MAX) {
+        if stream.inbox.is_empty() {
             stream.inbox = BytesMut::new();
         }
         Poll::Ready(Ok(taken))

@@ -100,6 +100,19 @@ impl Stream {
         self.streams.lock().has_pool()
     }
 
+    /// Calls `take` to consume some of the received input.
+    ///
+    /// # Errors
+    ///
+    /// See [`Multiplexer::poll_read`].
+    pub fn poll_take(
+        &self,
+        context: &Context<'_>,
+        take: impl FnOnce(&mut BytesMut),
+    ) -> Poll<io::Result<usize>> {
+        self.streams.lock().poll_read(self.id, context.waker(), take)
+    }
+
     /// Appends all received input to `buffer`. Nothing is copied if `buffer` is empty.
     ///
     /// # Errors
@@ -113,7 +126,7 @@ impl Stream {
             }
             inbox.clear();
         };
-        match ready!(self.streams.lock().poll_read(self.id, context.waker(), take))? {
+        match ready!(self.poll_take(context, take))? {
             0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
             _ => Poll::Ready(Ok(())),
         }
@@ -131,7 +144,7 @@ impl AsyncRead for &Stream {
             buffer.put_slice(&inbox[..length]);
             inbox.advance(length);
         };
-        self.streams.lock().poll_read(self.id, context.waker(), take).map_ok(drop)
+        self.poll_take(context, take).map_ok(drop)
     }
 }
 

@@ -14,6 +14,7 @@ use std::{
     pin::pin,
     rc::Rc,
     sync::Arc,
+    task::Waker,
     time::Duration,
 };
 
@@ -115,7 +116,7 @@ pub struct Proxy {
     /// The earliest time at which another failed handshake is logged.
     next_handshake_log: Cell<Duration>,
     /// Wakes the task of each client.
-    wakers: RefCell<BTreeMap<RelayId, Rc<Notify>>>,
+    wakers: RefCell<BTreeMap<RelayId, Waker>>,
     /// Wakes the router's task.
     needed: Notify,
 }
@@ -299,10 +300,8 @@ impl Proxy {
     fn wake(&self, woken: Woken) {
         let wakers = self.wakers.borrow();
         match woken {
-            Woken::All => wakers.values().for_each(|waker| waker.notify_one()),
-            Woken::Only(ids) => {
-                ids.iter().filter_map(|id| wakers.get(id)).for_each(|waker| waker.notify_one())
-            }
+            Woken::All => wakers.values().for_each(Waker::wake_by_ref),
+            Woken::Only(ids) => ids.iter().filter_map(|id| wakers.get(id)).for_each(Waker::wake_by_ref),
         }
     }
 }

@@ -210,6 +210,16 @@ impl Relay {
         self.client.lifecycle.is_closing() && self.requests().next().is_none()
     }
 
+    /// Whether all requests are answered, and only the client's next one can give the relay more
+    /// work. It then needn't advance after a write to the client.
+    pub(crate) fn is_settled(&self) -> bool {
+        let Client { intake, reorder, buffers, .. } = &self.client;
+        intake.count == reorder.next
+            && buffers.from_client.is_empty()
+            && self.takes_replies()
+            && !self.listens()
+    }
+
     /// Whether the driver should read from the client.
     pub fn takes_requests(&self) -> bool {
         let Client { lifecycle, buffers, .. } = &self.client;

@@ -4,19 +4,24 @@ use std::{
     cell::RefCell,
     future::{poll_fn, ready},
     io,
-    pin::pin,
+    mem::MaybeUninit,
+    pin::{Pin, pin},
     rc::Rc,
-    task::Poll,
+    sync::Arc,
+    task::{Context, Poll, Waker, ready},
     time::Duration,
 };
 
 use bytes::{Buf, BytesMut};
 use pontoon_clerk::transport::{Reader, Writer};
-use pontoon_net::{Stream, unauthenticated::Unauthenticated};
+use pontoon_net::{
+    Stream,
+    task::{Interrupt, if_ready},
+    unauthenticated::Unauthenticated,
+};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    sync::Notify,
-    task::{unconstrained, yield_now},
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf},
+    task::yield_now,
     time::{sleep_until, timeout},
 };
 use tracing::{debug, warn};
@@ -74,9 +79,10 @@ pub(super) fn serve(proxy: Rc<Proxy>, id: RelayId, incoming: Incoming) -> impl F
 
 async fn run(proxy: &Proxy, id: RelayId, entry: &RefCell<Option<Unauthenticated>>, incoming: Incoming) {
     let Some((mut reader, mut writer, _certificate)) = incoming.open(proxy).await else { return };
-    let (mut own, waker) = (Registered { proxy, id, relay: Relay::new(id) }, Rc::new(Notify::new()));
-    proxy.wakers.borrow_mut().insert(id, waker.clone());
-    if !relay_bytes(proxy, &mut own.relay, entry, &waker, &mut reader, &mut writer).await {
+    let (mut own, interrupt) = (Registered { proxy, id, relay: Relay::new(id) }, Arc::<Interrupt>::default());
+    interrupt.attach().await;
+    proxy.wakers.borrow_mut().insert(id, interrupt.clone().into());
+    if !relay_bytes(proxy, &mut own.relay, entry, interrupt, &mut reader, &mut writer).await {
         proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
             bytes = own.relay.bytes(),
@@ -94,15 +100,19 @@ async fn relay_bytes(
     proxy: &Proxy,
     relay: &mut Relay,
     entry: &RefCell<Option<Unauthenticated>>,
-    waker: &Notify,
+    interrupt: Arc<Interrupt>,
     reader: &mut Reader,
     writer: &mut Writer,
 ) -> bool {
-    let (share, mut streams, mut is_gone) = (proxy.memory.share(), LinkStreams::default(), false);
-    let (mut evicted, mut woken) = (pin!(share.evicted()), pin!(waker.notified()));
-    let (mut timer, mut has_timer) = (pin!(sleep_until(proxy.start)), false);
+    let waker = Waker::from(interrupt.clone());
+    let (share, mut streams, mut is_gone) =
+        (proxy.memory.share(waker.clone()), LinkStreams::default(), false);
+    let (mut timer, mut timer_at) = (pin!(sleep_until(proxy.start)), None);
     let mut needs_flush = false;
     loop {
+        if interrupt.take() {
+            timer_at = None;
+        }
         let now = proxy.start.elapsed();
         if relay.awaits_pop() {
             read_arrived(relay, reader, is_gone, now).await;
@@ -111,6 +121,14 @@ async fn relay_bytes(
             relay.advance(now, router);
             relay.wake_at(now, router)
         });
+        if !relay.buffers().to_client.is_empty()
+            && !is_gone
+            && relay.is_settled()
+            && let Some(written) =
+                if_ready(write(writer, &mut relay.buffers().to_client, &mut needs_flush)).await
+        {
+            is_gone = written.is_err();
+        }
         if let Some(began_at) = proxy.drains_from.get() {
             match drain(relay, reader, began_at, now).await {
                 Drain::Until(at) => wake_at = wake_at.into_iter().chain(at).min(),
@@ -130,10 +148,12 @@ async fn relay_bytes(
             return relay.is_done();
         }
         // A timer that fires too early costs less than setting it for each request.
-        if let Some(at) = wake_at.map(|at| proxy.start + at).filter(|at| !has_timer || *at < timer.deadline())
-        {
-            timer.as_mut().reset(at);
-            has_timer = true;
+        if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|earlier| *at < earlier)) {
+            timer_at = Some(at);
+            timer.as_mut().reset(proxy.start + at);
+            if timer.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
+                waker.wake_by_ref();
+            }
         }
         let (takes_requests, reception) = (relay.takes_requests(), share.may_receive(relay));
         let takes_replies = relay.takes_replies() && reception == Reception::Open;
@@ -153,10 +173,8 @@ async fn relay_bytes(
                 received.unwrap_or_else(|_| relay.on_input_ended(proxy.start.elapsed()));
             }
             () = ready(()), if is_refusing => relay.on_input_idle(),
-            () = &mut timer, if has_timer => has_timer = false,
-            () = &mut woken => woken.set(waker.notified()),
+            () = poll_fn(|_| if interrupt.is_raised() { Poll::Ready(()) } else { Poll::Pending }) => {}
             () = share.change_turn(reception) => {}
-            () = &mut evicted => return false,
         }
     }
 }
@@ -164,12 +182,10 @@ async fn relay_bytes(
 /// Reads the input that has arrived, to learn whether the client has left.
 async fn read_arrived(relay: &mut Relay, reader: &mut Reader, is_gone: bool, now: Duration) {
     while relay.takes_requests() && relay.buffers().from_client.len() < REQUEST_BYTES_MAX {
-        tokio::select! {
-            biased;
-            received = unconstrained(read(reader, &mut relay.buffers().from_client)) => if received.is_err() {
-                return relay.on_input_ended(now);
-            },
-            () = ready(()) => break,
+        match if_ready(read(reader, &mut relay.buffers().from_client)).await {
+            Some(Ok(())) => {}
+            Some(Err(_)) => return relay.on_input_ended(now),
+            None => break,
         }
     }
     if is_gone {
@@ -224,7 +240,9 @@ impl LinkStreams {
                 if unsent - end.to_server.len() >= READ_BYTES {
                     result = Poll::Ready(Ok(()));
                 }
-                shrink(end.from_server);
+                if end.from_server.is_empty() {
+                    *end.from_server = BytesMut::new();
+                }
                 if reads
                     && !end.is_paused
                     && stream
@@ -244,13 +262,32 @@ impl LinkStreams {
 /// Appends some bytes to the buffer. The end of the input is an error.
 async fn read(reader: &mut Reader, buffer: &mut BytesMut) -> io::Result<()> {
     shrink(buffer);
-    if buffer.capacity() - buffer.len() < READ_BYTES / 4 {
-        buffer.reserve(READ_BYTES);
-    }
-    match reader.read_buf(buffer).await? {
+    let is_full = buffer.capacity() - buffer.len() < READ_BYTES / 4;
+    let bytes = if is_full && buffer.is_empty() {
+        *buffer = BytesMut::new();
+        poll_fn(|context| poll_read_exact_fit(context, reader, buffer)).await?
+    } else {
+        buffer.reserve(if is_full { READ_BYTES } else { 0 });
+        reader.read_buf(buffer).await?
+    };
+    match bytes {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
         _ => Ok(()),
     }
+}
+
+/// Reads into a new buffer that just fits the bytes. With hundreds of clients, a long-lived buffer
+/// would have left the CPU's cache by the time of the next request.
+fn poll_read_exact_fit(
+    context: &mut Context<'_>,
+    reader: &mut Reader,
+    buffer: &mut BytesMut,
+) -> Poll<io::Result<usize>> {
+    let mut room = [MaybeUninit::uninit(); READ_BYTES];
+    let mut room = ReadBuf::uninit(&mut room);
+    ready!(Pin::new(reader).poll_read(context, &mut room))?;
+    *buffer = room.filled().into();
+    Poll::Ready(Ok(buffer.len()))
 }
 
 /// Sends some of the buffer's bytes, and removes them. TLS holds back what doesn't fit in the

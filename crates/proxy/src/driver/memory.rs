@@ -12,12 +12,13 @@ use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     rc::Rc,
+    task::Waker,
     time::Duration,
 };
 
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use tokio::{
-    sync::{Notify, Semaphore, SemaphorePermit},
+    sync::{Semaphore, SemaphorePermit},
     time::{Instant, sleep_until},
 };
 
@@ -52,7 +53,7 @@ struct Client {
     /// are evicted first.
     is_suspect: Cell<bool>,
     is_evicted: Cell<bool>,
-    evicted: Notify,
+    waker: Cell<Option<Waker>>,
 }
 
 /// One client's part of the memory. Dropping it frees that part.
@@ -88,9 +89,11 @@ impl Memory {
         self.bytes.get()
     }
 
-    pub(super) fn share(&self) -> Share<'_> {
+    /// Adds a client. `waker` is called if it's evicted.
+    pub(super) fn share(&self, waker: Waker) -> Share<'_> {
         let (number, client) =
             (self.next_number.replace(self.next_number.get() + 1), Rc::<Client>::default());
+        client.waker.set(Some(waker));
         self.clients.borrow_mut().insert(number, client.clone());
         Share { memory: self, number, client, turn: Cell::new(None) }
     }
@@ -99,7 +102,7 @@ impl Memory {
         if let Some(client) = self.clients.borrow_mut().remove(&number) {
             self.bytes.set(self.bytes.get() - client.bytes.get());
             client.is_evicted.set(true);
-            client.evicted.notify_one();
+            client.waker.take().into_iter().for_each(Waker::wake);
         }
     }
 }
@@ -159,11 +162,6 @@ impl Share<'_> {
             }
             _ => std::future::pending().await,
         }
-    }
-
-    /// Waits until the client is evicted.
-    pub(super) async fn evicted(&self) {
-        self.client.evicted.notified().await;
     }
 }
 

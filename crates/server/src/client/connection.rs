@@ -23,23 +23,34 @@ mod streams;
 mod time_slice;
 mod upload;
 
-use std::{io, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{
+    future::poll_fn,
+    io,
+    net::SocketAddr,
+    pin::{Pin, pin},
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
 
 use pontoon_connection::{ConnectionMachine, End};
-use pontoon_net::tls::Accepted;
-use pontoon_net::unauthenticated::Unauthenticated;
+use pontoon_net::{
+    task::{Interrupt, if_ready},
+    tls::Accepted,
+    unauthenticated::Unauthenticated,
+};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::TcpStream,
     sync::watch,
-    time::{Instant, sleep},
+    time::{Instant, Sleep, sleep},
 };
 
 use self::{
     host::ServerHost,
     input::Input,
     output::Output,
-    signals::{Signals, Woken},
+    signals::Signals,
     streams::{Multiplexed, Origin, Socket},
     time_slice::TimeSlice,
     upload::Upload,
@@ -52,7 +63,7 @@ use super::{
 };
 use crate::{
     core::{ClientHandle, InTransit, memory::Share},
-    net::future::{if_ready, wait},
+    net::future::wait,
 };
 
 /// Serves a client until it leaves or breaks the protocol. After `stop` turns true, requests in
@@ -149,7 +160,7 @@ struct Connection<'a> {
     time_slice: TimeSlice,
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
     oldest: Option<(u32, Instant)>,
-    woken: Arc<Woken>,
+    interrupt: Arc<Interrupt>,
     /// See [`Service::abandoned`].
     abandoned: Option<Arc<()>>,
     /// Set if the connection is a stream of a proxy's transport.
@@ -173,6 +184,13 @@ enum Next {
     Turn,
 }
 
+/// What has ended a connection's wait.
+#[derive(PartialEq, Eq)]
+enum Event {
+    Answers,
+    Other,
+}
+
 impl<'a> Connection<'a> {
     fn new(
         service: &'a Arc<Service>,
@@ -181,11 +199,11 @@ impl<'a> Connection<'a> {
         unauthenticated: Option<Unauthenticated>,
     ) -> Connection<'a> {
         let state = ConnectionState::new(client.client(), service.clone());
-        let woken = Arc::<Woken>::default();
+        let interrupt = Arc::<Interrupt>::default();
         let notices = service.core.notices();
         let outage = notices.borrow().outage;
         Connection {
-            machine: ConnectionMachine::new(woken.clone().into(), outage, Instant::now().into_std()),
+            machine: ConnectionMachine::new(interrupt.clone().into(), outage, Instant::now().into_std()),
             unauthenticated: unauthenticated.filter(|_| !state.is_authenticated()),
             input: Input::new(service.limits(), state.is_authenticated()),
             host: ServerHost {
@@ -204,7 +222,7 @@ impl<'a> Connection<'a> {
             in_transit: Vec::new(),
             time_slice: TimeSlice::default(),
             oldest: None,
-            woken,
+            interrupt,
             abandoned: None,
             multiplexed: None,
         }
@@ -216,6 +234,7 @@ impl<'a> Connection<'a> {
         mut writer: impl AsyncWrite + Unpin,
         stop: watch::Receiver<bool>,
     ) -> io::Result<()> {
+        self.interrupt.attach().await;
         let mut signals = Signals::new(self, stop.clone());
         let mut timer = pin!(sleep(Duration::ZERO));
         let end = loop {
@@ -233,6 +252,15 @@ impl<'a> Connection<'a> {
             if let Some(Multiplexed { stream, .. }) = self.multiplexed {
                 stream.set_shared(self.host.state.subscription.is_some());
             }
+            // The machine isn't waiting for room in the output, so this write needs no other pass.
+            if next == Next::Bytes
+                && !self.host.output.is_empty()
+                && self.host.state.subscription.is_none()
+                && let Some(written) = if_ready(self.host.output.write(&mut writer)).await
+            {
+                self.on_written(written?)?;
+            }
+            self.count_memory();
             if let Some(end) = self.machine.end(&self.host) {
                 break end;
             }
@@ -244,9 +272,6 @@ impl<'a> Connection<'a> {
                 continue;
             }
             let reads = next == Next::Bytes || self.may_read_ahead(next);
-            if reads {
-                self.input.make_room();
-            }
             // A timer that fires too early does no harm, so most changes need no new registration.
             let wake_at = self.machine.wake_at().map(Instant::from);
             if let Some(at) = wake_at
@@ -254,24 +279,20 @@ impl<'a> Connection<'a> {
             {
                 timer.as_mut().reset(at);
             }
-            let host = &mut self.host;
-            tokio::select! {
-                biased;
-                written = host.output.write(&mut writer), if host.output.needs_socket() => self.on_written(written?)?,
-                Some(answers) = host.core.answers.recv(), if self.machine.is_waiting() => {
-                    self.on_answers(answers);
-                    if is_blocked {
-                        // The runtime must first learn whether the client has closed its side.
-                        tokio::task::yield_now().await;
+            let event = poll_fn(|context| {
+                let (reader, timer) = (reads.then_some(&mut reader), wake_at.map(|_| timer.as_mut()));
+                match self.poll_event(context, reader, &mut writer, timer) {
+                    Poll::Pending if next == Next::Turn => Poll::Ready(Ok(Event::Other)),
+                    Poll::Pending => {
+                        self.time_slice.end();
+                        Poll::Pending
                     }
+                    event => event,
                 }
-                bytes = reader.read_buf(&mut self.input.buffer), if reads => self.on_read(bytes?),
-                permit = wait(host.large_write.as_mut().map(|(.., permit)| permit)) => self.on_permit(permit),
-                () = self.upload.changed() => self.advance_upload(),
-                () = wait(host.delay.as_mut()) => self.host.delay = None,
-                () = self.woken.wait() => {}
-                () = &mut timer, if wake_at.is_some() => {}
-                () = self.time_slice.pause_unless(next == Next::Turn) => {}
+            });
+            if event.await? == Event::Answers && is_blocked {
+                // The runtime must first learn whether the client has closed its side.
+                tokio::task::yield_now().await;
             }
         };
         // Shutdown waits for `CLIENT KILL` itself, and a kill wakes only one waiter.
@@ -280,6 +301,53 @@ impl<'a> Connection<'a> {
             End::Orderly => self.shut_down(reader, writer, stop).await,
             End::Abrupt => self.write_at_once(writer).await,
         }
+    }
+
+    /// Handles the first event that is ready.
+    fn poll_event(
+        &mut self,
+        context: &mut Context<'_>,
+        reader: Option<&mut (impl AsyncRead + Unpin)>,
+        writer: &mut (impl AsyncWrite + Unpin),
+        timer: Option<Pin<&mut Sleep>>,
+    ) -> Poll<io::Result<Event>> {
+        if self.host.output.needs_socket()
+            && let Poll::Ready(written) = self.host.output.poll_write(context, writer)
+        {
+            self.on_written(written?)?;
+        } else if self.machine.is_waiting()
+            && let Poll::Ready(answers) = self.host.core.poll_answers(context)
+        {
+            self.on_answers(answers);
+            return Poll::Ready(Ok(Event::Answers));
+        } else if let Some(reader) = reader
+            && let Poll::Ready(bytes) = self.poll_read(context, reader)
+        {
+            self.on_read(bytes?);
+        } else if let Some((.., permit)) = &mut self.host.large_write
+            && let Poll::Ready(permit) = permit.as_mut().poll(context)
+        {
+            self.on_permit(permit);
+        } else if self.upload.poll_changed(context).is_ready() {
+            self.advance_upload();
+        } else if self.host.delay.as_mut().is_some_and(|delay| delay.as_mut().poll(context).is_ready()) {
+            self.host.delay = None;
+        } else if !self.interrupt.is_raised() {
+            ready!(timer.map_or(Poll::Pending, |timer| timer.poll(context)));
+        }
+        Poll::Ready(Ok(Event::Other))
+    }
+
+    fn poll_read(
+        &mut self,
+        context: &mut Context<'_>,
+        reader: &mut (impl AsyncRead + Unpin),
+    ) -> Poll<io::Result<usize>> {
+        if let Some(Multiplexed { stream, .. }) = self.multiplexed {
+            return self.input.poll_stream(context, stream);
+        }
+        self.input.make_room();
+        pin!(reader.read_buf(&mut self.input.buffer)).poll(context)
     }
 
     /// Whether to keep reading from the socket while the state machine isn't accepting requests.
@@ -295,8 +363,9 @@ impl<'a> Connection<'a> {
     /// Reads the bytes that have arrived, until the buffer has [`BLOCKED_INPUT_BYTES_MAX`].
     async fn read_arrived(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         while !self.input.has_ended && self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX {
-            self.input.make_room();
-            let Some(bytes) = if_ready(reader.read_buf(&mut self.input.buffer)).await else { break };
+            let Some(bytes) = if_ready(poll_fn(|context| self.poll_read(context, reader))).await else {
+                break;
+            };
             self.on_read(bytes?);
         }
         Ok(())

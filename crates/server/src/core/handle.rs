@@ -7,11 +7,13 @@
 //! ```
 
 use std::{
+    future::poll_fn,
     mem,
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
+    task::{Context, Poll},
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -22,7 +24,7 @@ use pontoon_kv::{Command, Limits, Members, Observer, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Request, Ticket};
 use pontoon_resp::cluster::Pins;
 use tokio::sync::{
-    mpsc::{Receiver, Sender, UnboundedReceiver, channel},
+    mpsc::{Receiver, Sender, channel},
     watch,
 };
 
@@ -138,11 +140,9 @@ impl CoreHandle {
             let reactor = self.reactor(id);
             // After 2^32 connections, ids start again, and an old connection may still have this
             // id.
-            if wanted.is_none_or(|wanted| Arc::ptr_eq(wanted, reactor))
-                && let Some(answers) = reactor.connect(id)
-            {
+            if wanted.is_none_or(|wanted| Arc::ptr_eq(wanted, reactor)) && reactor.connect(id) {
                 let (reactor, core) = (reactor.clone(), self.clone());
-                return ClientHandle { id, batch: Vec::new(), last_batch_len: 0, answers, reactor, core };
+                return ClientHandle { id, batch: Vec::new(), last_batch_len: 0, reactor, core };
             }
         }
     }
@@ -164,8 +164,7 @@ impl CoreHandle {
         }
         let mut answers = Vec::with_capacity(count);
         while answers.len() < count {
-            answers
-                .extend(handle.answers.recv().await.expect("a handle gets answers until it's dropped").list);
+            answers.extend(poll_fn(|context| handle.poll_answers(context)).await.list);
         }
         answers.sort_by_key(|(number, _)| *number);
         answers.into_iter().map(|(_, answer)| answer).collect()
@@ -390,9 +389,6 @@ pub(crate) struct ClientHandle {
     batch: Vec<(Ticket, Request)>,
     /// Capacity hint for the next batch.
     last_batch_len: usize,
-    /// Answers from the core. This queue has no limit of its own: the connection must limit its
-    /// requests in flight.
-    pub(crate) answers: UnboundedReceiver<AnswerBatch>,
     pub(crate) reactor: Arc<Reactor>,
     core: CoreHandle,
 }
@@ -444,8 +440,12 @@ impl ClientHandle {
         if self.submit().is_err() {
             return Answer::NotExecuted(NotExecuted::Busy);
         }
-        let answer = self.answers.recv().await.and_then(|mut answers| answers.list.pop());
-        answer.expect("a handle gets answers until it's dropped").1
+        poll_fn(|context| self.poll_answers(context)).await.list.remove(0).1
+    }
+
+    /// Takes all answers that have arrived, once there is at least one.
+    pub(crate) fn poll_answers(&self, context: &Context<'_>) -> Poll<AnswerBatch> {
+        self.reactor.poll_answers(self.id, context)
     }
 
     /// Tells the core that nobody waits for the answer to this [`Request::Take`] any more. If the

@@ -11,24 +11,22 @@
 //! [`workers`](crate::workers).
 
 use std::{
-    collections::{HashMap, hash_map::Entry},
+    collections::HashMap,
     io,
     num::NonZero,
     sync::Arc,
+    task::{Context, Poll, Waker},
     thread::{self, JoinHandle},
     time::Duration,
 };
 
+use ahash::RandomState;
 use crossbeam_channel::TrySendError;
 use parking_lot::Mutex;
 use pontoon_replica::{Answer, Ticket};
 use tokio::{
     runtime::{Builder, Handle},
-    sync::{
-        Notify, Semaphore,
-        mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
-        oneshot,
-    },
+    sync::{Notify, Semaphore, oneshot},
 };
 
 use super::{Event, InTransit, Inbox, connection_of, number_of};
@@ -65,6 +63,14 @@ impl<T> Default for Answers<T> {
     }
 }
 
+/// The answers that a connection hasn't taken yet. There's no limit, because the connection limits
+/// its requests in flight.
+#[derive(Default)]
+struct Recipient {
+    answers: AnswerBatch,
+    waker: Option<Waker>,
+}
+
 /// Handle on the event loop of one network thread, for the thread's tasks and for the core.
 pub struct Reactor {
     runtime: Handle,
@@ -74,7 +80,7 @@ pub struct Reactor {
     /// Answers from the core that haven't reached their connections yet.
     answers: Mutex<Answers<Ticket>>,
     /// The connections on this thread, by id.
-    connections: Mutex<HashMap<u32, UnboundedSender<AnswerBatch>>>,
+    connections: Mutex<HashMap<u32, Recipient, RandomState>>,
     /// Counts the requests of the connections on this thread.
     pub(crate) counters: CommandCounters,
     /// Held by the task that [`Reactor::yield_to_others`] resumes next.
@@ -90,7 +96,7 @@ impl Reactor {
             inbox,
             work: Notify::new(),
             answers: Mutex::default(),
-            connections: Mutex::default(),
+            connections: Mutex::new(HashMap::with_hasher(RandomState::new())),
             counters: CommandCounters::default(),
             yielding: tokio::sync::Mutex::default(),
             arrivals: Semaphore::new(ARRIVALS_MAX),
@@ -118,17 +124,16 @@ impl Reactor {
         if answers.is_empty() {
             return true;
         }
-        let connections = self.connections.lock();
+        let mut connections = self.connections.lock();
         let mut answers = answers.into_iter();
         for _ in 0..WOKEN_MAX {
             let rest @ [(first, _), ..] = answers.as_slice() else { return true };
             let connection = connection_of(*first);
             let count = rest.iter().take_while(|(ticket, _)| connection_of(*ticket) == connection).count();
-            let batch =
-                answers.by_ref().take(count).map(|(ticket, answer)| (number_of(ticket), answer)).collect();
-            // A connection that has ended needs no answers.
-            if let Some(connection) = connections.get(&connection) {
-                let _ = connection.send(Answers { list: batch, in_transit: in_transit.clone() });
+            let batch = answers.by_ref().take(count).map(|(ticket, answer)| (number_of(ticket), answer));
+            match connections.get_mut(&connection) {
+                Some(recipient) => recipient.receive(batch, &in_transit),
+                None => batch.for_each(drop),
             }
         }
         drop(connections);
@@ -170,16 +175,21 @@ impl Reactor {
         self.work.notify_one();
     }
 
-    /// Adds a connection. Returns its answers, or `None` if another connection has this id.
-    pub(crate) fn connect(&self, id: u32) -> Option<UnboundedReceiver<AnswerBatch>> {
-        match self.connections.lock().entry(id) {
-            Entry::Occupied(_) => None,
-            Entry::Vacant(entry) => {
-                let (sender, answers) = unbounded_channel();
-                entry.insert(sender);
-                Some(answers)
-            }
+    /// Adds a connection. Returns false if another connection has this id.
+    pub(crate) fn connect(&self, id: u32) -> bool {
+        let mut connections = self.connections.lock();
+        !connections.contains_key(&id) && connections.insert(id, Recipient::default()).is_none()
+    }
+
+    /// Takes all answers that have arrived for a connection.
+    pub(crate) fn poll_answers(&self, id: u32, context: &Context<'_>) -> Poll<AnswerBatch> {
+        let mut connections = self.connections.lock();
+        let Recipient { answers, waker } = connections.get_mut(&id).expect("the connection is registered");
+        if answers.list.is_empty() {
+            waker.get_or_insert_with(|| context.waker().clone()).clone_from(context.waker());
+            return Poll::Pending;
         }
+        Poll::Ready(std::mem::take(answers))
     }
 
     pub(crate) fn disconnect(&self, id: u32) {
@@ -202,6 +212,21 @@ impl Reactor {
         // with their events.
         tokio::task::yield_now().await;
         tokio::task::yield_now().await;
+    }
+}
+
+impl Recipient {
+    fn receive(
+        &mut self,
+        batch: impl ExactSizeIterator<Item = (u32, Answer)>,
+        in_transit: &[Arc<InTransit>],
+    ) {
+        if self.answers.list.is_empty() {
+            self.answers.list.reserve_exact(batch.len());
+            self.waker.iter().for_each(Waker::wake_by_ref);
+        }
+        self.answers.list.extend(batch);
+        self.answers.in_transit.extend_from_slice(in_transit);
     }
 }
 

@@ -34,6 +34,10 @@ use crate::{
 /// own pause for a silent leader.
 const TICKS_MAX: u32 = 2;
 
+/// This many unpipelined requests count as one event, so that one iteration can take the requests
+/// of all streams that a transport has woken.
+const REQUESTS_PER_EVENT: usize = 16;
+
 /// The replica of one group, with handles on the threads and connections that perform its outputs.
 pub(crate) struct Core {
     pub(crate) group: GroupId,
@@ -85,8 +89,14 @@ impl CoreLoop for Core {
     fn run_once(&mut self, events_max: usize) -> Instant {
         self.read_clocks();
         self.replica.step(Input::Listening(self.handle.has_listeners()));
-        for _ in 0..events_max {
-            let Ok(event) = self.events.try_recv() else { break };
+        let mut work = 0;
+        while work < events_max * REQUESTS_PER_EVENT
+            && let Ok(event) = self.events.try_recv()
+        {
+            work += match &event {
+                Event::Requests(requests) => requests.len().min(REQUESTS_PER_EVENT),
+                _ => REQUESTS_PER_EVENT,
+            };
             self.on_event(event);
         }
         self.tick_if_due();

@@ -3,18 +3,16 @@
 use std::{future::pending, io};
 
 use bytes::Bytes;
+use pontoon_net::task::if_ready;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
     sync::watch,
 };
 
 use super::{Connection, backup, log, signals::stopped};
-use crate::{
-    client::{
-        service::Service,
-        state::{ConnectionState, Exit},
-    },
-    net::future::if_ready,
+use crate::client::{
+    service::Service,
+    state::{ConnectionState, Exit},
 };
 
 impl Connection<'_> {

@@ -1,8 +1,14 @@
 //! Buffering and parsing of client input.
 
-use bytes::BytesMut;
+use std::{
+    io, mem,
+    task::{Context, Poll},
+};
+
+use bytes::{Buf, BytesMut};
 use pontoon_connection::protocol::ENVELOPE_WORDS_MAX;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
+use pontoon_net::Stream;
 use pontoon_resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
 
 use super::upload::UPLOAD_BYTES_MIN;
@@ -63,6 +69,25 @@ impl Input {
         Ok(Some((parsed, request_bytes)))
     }
 
+    /// Reads from a stream, and returns the number of bytes for [`Input::on_read`].
+    ///
+    /// A stream with short requests has no buffer of its own. With hundreds of streams, that would
+    /// have left the CPU's cache by the time of the next request.
+    pub(crate) fn poll_stream(&mut self, context: &Context<'_>, stream: &Stream) -> Poll<io::Result<usize>> {
+        if self.buffer.is_empty() && self.read_bytes == READ_BYTES_MIN {
+            self.buffer = BytesMut::new();
+        }
+        stream.poll_take(context, |inbox| {
+            if self.buffer.is_empty() && inbox.capacity() < READ_BYTES_MIN / 2 {
+                return self.buffer = mem::take(inbox);
+            }
+            self.make_room();
+            let length = inbox.len().min(self.buffer.capacity() - self.buffer.len());
+            self.buffer.extend_from_slice(&inbox[..length]);
+            inbox.advance(length);
+        })
+    }
+
     /// Makes room for the next read. An idle connection keeps only a small buffer.
     pub(crate) fn make_room(&mut self) {
         if self.buffer.is_empty()
@@ -84,7 +109,7 @@ impl Input {
     /// closed its side.
     pub(crate) fn on_read(&mut self, bytes: usize) {
         self.has_ended = bytes == 0;
-        let is_full = self.buffer.len() == self.buffer.capacity();
+        let is_full = self.buffer.len() == self.buffer.capacity().max(READ_BYTES_MIN / 2);
         let next = if is_full { self.read_bytes * 2 } else { bytes.next_power_of_two() };
         self.read_bytes = next.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
     }

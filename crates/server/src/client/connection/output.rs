@@ -1,18 +1,18 @@
 //! Buffering of encoded replies, with vectored writes for long strings.
 
 use std::{
+    cell::Cell,
     collections::VecDeque,
     future::poll_fn,
     io::{self, IoSlice},
+    mem,
     pin::Pin,
+    task::{Context, Poll},
 };
 
 use bytes::{Buf, Bytes, BytesMut};
 use pontoon_resp::Sink;
-use tokio::{
-    io::{AsyncWrite, AsyncWriteExt},
-    time::Instant,
-};
+use tokio::{io::AsyncWrite, time::Instant};
 
 use crate::net::buffer;
 
@@ -32,6 +32,12 @@ const PIECES_PER_WRITE_MAX: usize = 64;
 /// A text buffer that has grown beyond this is freed once it's empty.
 const TEXT_BYTES_KEPT_MAX: usize = 64 << 10;
 
+thread_local! {
+    /// The text buffer that was emptied last. Most replies are written right after they're encoded,
+    /// so a thread's connections can share one buffer, which then stays in the CPU's cache.
+    static SPARE: Cell<BytesMut> = Cell::default();
+}
+
 /// Replies that the socket hasn't accepted yet. A long string is a piece of its own, so it isn't
 /// copied.
 #[derive(Debug, Default)]
@@ -49,6 +55,9 @@ pub(crate) struct Output {
 
 impl Sink for Output {
     fn text(&mut self) -> &mut BytesMut {
+        if self.text.capacity() == 0 && self.pieces.is_empty() {
+            self.text = SPARE.take();
+        }
         &mut self.text
     }
 
@@ -92,21 +101,27 @@ impl Output {
     /// Writes once, and returns the number of bytes for [`Output::on_written`]. If no bytes are
     /// left, flushes the writer instead.
     pub(crate) async fn write(&self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<usize> {
+        poll_fn(|context| self.poll_write(context, socket)).await
+    }
+
+    /// See [`Output::write`].
+    pub(crate) fn poll_write(
+        &self,
+        context: &mut Context<'_>,
+        socket: &mut (impl AsyncWrite + Unpin),
+    ) -> Poll<io::Result<usize>> {
+        let socket = Pin::new(socket);
         if self.is_empty() {
-            return socket.flush().await.map(|()| 0);
+            return socket.poll_flush(context).map_ok(|()| 0);
         }
         if self.pieces.is_empty() {
-            return socket.write(&self.text).await;
+            return socket.poll_write(context, &self.text);
         }
-        poll_fn(|context| {
-            let mut slices = [IoSlice::new(&[]); PIECES_PER_WRITE_MAX];
-            let pieces = self.pieces.iter().map(|piece| &piece[..]).chain([&self.text[..]]);
-            let pieces = pieces.filter(|piece| !piece.is_empty());
-            let count =
-                slices.iter_mut().zip(pieces).map(|(slice, piece)| *slice = IoSlice::new(piece)).count();
-            Pin::new(&mut *socket).poll_write_vectored(context, &slices[..count])
-        })
-        .await
+        let mut slices = [IoSlice::new(&[]); PIECES_PER_WRITE_MAX];
+        let pieces = self.pieces.iter().map(|piece| &piece[..]).chain([&self.text[..]]);
+        let pieces = pieces.filter(|piece| !piece.is_empty());
+        let count = slices.iter_mut().zip(pieces).map(|(slice, piece)| *slice = IoSlice::new(piece)).count();
+        socket.poll_write_vectored(context, &slices[..count])
     }
 
     /// Removes the bytes that the socket has accepted.
@@ -135,6 +150,11 @@ impl Output {
         }
         self.text.advance(bytes);
         buffer::release(&mut self.text, TEXT_BYTES_KEPT_MAX);
+        if self.text.is_empty() {
+            // This moves the start back to the beginning of the allocation.
+            let _ = self.text.try_reclaim(self.text.capacity() + 1);
+            SPARE.set(mem::take(&mut self.text));
+        }
         Ok(())
     }
 }

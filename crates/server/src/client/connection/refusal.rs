@@ -21,7 +21,9 @@ impl Connection<'_> {
     pub(super) async fn refuse_arrived(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Next> {
         let started = Instant::now();
         let next = loop {
-            match self.process_requests() {
+            let next = self.process_requests();
+            self.count_memory();
+            match next {
                 Next::Bytes => {
                     // If the last request is complete, read only the bytes that have already
                     // arrived.

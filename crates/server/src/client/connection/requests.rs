@@ -85,10 +85,9 @@ impl Connection<'_> {
             }
         };
         let is_submitted = self.submit();
-        let bytes = self.count_memory();
         if commands > 0 || had_task && !self.machine.has_task() {
             self.host.core.reactor.counters.requests.add(commands);
-            self.host.state.publish(now, bytes);
+            self.host.state.publish(now, self.bytes());
         }
         if is_submitted { next } else { Next::Turn }
     }
@@ -181,15 +180,7 @@ impl Connection<'_> {
         }
     }
 
-    /// Drains all pending answers, so that their replies go out in a single write.
-    pub(super) fn on_answers(&mut self, answers: AnswerBatch) {
-        self.on_batch(answers);
-        while let Ok(more) = self.host.core.answers.try_recv() {
-            self.on_batch(more);
-        }
-    }
-
-    fn on_batch(&mut self, AnswerBatch { list, in_transit }: AnswerBatch) {
+    pub(super) fn on_answers(&mut self, AnswerBatch { list, in_transit }: AnswerBatch) {
         if in_transit.is_empty() {
             return self.answer(list);
         }
@@ -206,17 +197,27 @@ impl Connection<'_> {
         }
     }
 
-    /// Reports the connection's memory to the limit for all clients, and returns it in bytes.
-    fn count_memory(&mut self) -> usize {
+    /// The memory that the connection uses.
+    fn bytes(&self) -> usize {
         let state = &self.host.state;
-        let shared = state.subscription.as_ref().map_or(0, |subscription| subscription.batch_bytes());
-        let output = self.host.output.len().saturating_sub(shared);
-        let bytes = self.input.bytes().max(self.upload.reserved_bytes())
+        self.input.bytes().max(self.upload.reserved_bytes())
             + self.machine.bytes()
-            + output
+            + self.own_output_bytes()
             + state.transaction.bytes() as usize
             + state.tracking.bytes()
-            + state.subscription.as_ref().map_or(0, |subscription| subscription.bytes());
+            + state.subscription.as_ref().map_or(0, |subscription| subscription.bytes())
+    }
+
+    /// The unsent output, except for messages that other subscribers share.
+    fn own_output_bytes(&self) -> usize {
+        let shared =
+            self.host.state.subscription.as_ref().map_or(0, |subscription| subscription.batch_bytes());
+        self.host.output.len().saturating_sub(shared)
+    }
+
+    /// Reports the connection's memory to the limit for all clients. Call this before any wait.
+    pub(super) fn count_memory(&mut self) {
+        let (bytes, output) = (self.bytes(), self.own_output_bytes());
         let replies = self.machine.reply_bytes() + output;
         self.large_reply_bytes = self.large_reply_bytes.min(replies);
         let small_output = output.saturating_sub(self.large_reply_bytes);
@@ -230,7 +231,6 @@ impl Connection<'_> {
         };
         self.memory.set(usage, self.host.output.stalled_since(), &self.input.limits);
         self.in_transit.clear();
-        bytes
     }
 }
 

@@ -8,34 +8,18 @@ use std::{
     future::pending,
     io,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, Wake, Waker},
+    sync::atomic::Ordering,
+    task::{Context, Poll, Waker},
 };
 
 use pontoon_connection::Host;
-use tokio::{
-    io::AsyncRead,
-    sync::{Notify, watch},
-    time::Instant,
-};
+use tokio::{io::AsyncRead, sync::watch, time::Instant};
 
 use super::{Connection, Upload, evicted};
 use crate::{
     client::state::permissions,
     core::{Notice, memory::Evicted},
 };
-
-/// A connection's waker.
-#[derive(Default)]
-pub(super) struct Woken {
-    /// Whether the signals need polling. A flag is required because a busy connection may go a long
-    /// time without awaiting `notify`.
-    was_called: AtomicBool,
-    notify: Notify,
-}
 
 /// The futures of the signals that haven't come yet.
 pub(super) struct Signals {
@@ -52,26 +36,9 @@ enum Signal {
     Stop,
 }
 
-impl Wake for Woken {
-    fn wake(self: Arc<Woken>) {
-        self.was_called.store(true, Ordering::Release);
-        self.notify.notify_one();
-    }
-}
-
-impl Woken {
-    pub(super) async fn wait(&self) {
-        self.notify.notified().await;
-    }
-
-    fn take(&self) -> bool {
-        self.was_called.load(Ordering::Relaxed) && self.was_called.swap(false, Ordering::Acquire)
-    }
-}
-
 impl Signals {
     pub(super) fn new(connection: &Connection<'_>, stop: watch::Receiver<bool>) -> Signals {
-        let mut signals = Signals { futures: Vec::new(), waker: connection.woken.clone().into() };
+        let mut signals = Signals { futures: Vec::new(), waker: connection.interrupt.clone().into() };
         let client = connection.host.state.client.clone();
         signals.add(connection.memory.evicted(), Signal::Evicted);
         signals.add(async move { client.killed().await }, |()| Signal::Killed);
@@ -81,8 +48,6 @@ impl Signals {
         }
         signals.futures.push(Box::pin(follow(connection.host.notices.clone())));
         signals.futures.push(Box::pin(follow(connection.host.state.users.clone())));
-        // The first poll gives the waker to the futures.
-        connection.woken.was_called.store(true, Ordering::Relaxed);
         signals
     }
 
@@ -108,7 +73,7 @@ impl Connection<'_> {
         signals: &mut Signals,
         reader: &mut (impl AsyncRead + Unpin),
     ) -> io::Result<()> {
-        let signals = if self.woken.take() { signals.poll() } else { Vec::new() };
+        let signals = if self.interrupt.take() { signals.poll() } else { Vec::new() };
         // These changes apply to the very next request, even if the waker hasn't been called yet.
         if self.host.notices.has_changed().unwrap_or(false) {
             self.on_notice();

@@ -53,13 +53,4 @@ impl TimeSlice {
     pub(crate) fn end(&mut self) {
         *self = TimeSlice::default();
     }
-
-    /// Ends the slice and waits forever, unless the connection has more to do. Poll this future
-    /// last in a `select!`: if nothing else was ready, the connection pauses now.
-    pub(crate) async fn pause_unless(&mut self, has_work: bool) {
-        if !has_work {
-            self.end();
-            std::future::pending().await
-        }
-    }
 }

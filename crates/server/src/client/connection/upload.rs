@@ -4,7 +4,11 @@
 //! finish. A connection that is waiting reads nothing, so TCP or its stream's credit holds the
 //! client back. Short requests, such as heartbeats, never wait.
 
-use std::{future::pending, pin::Pin, time::Duration};
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use tokio::time::{Sleep, sleep};
 
@@ -38,11 +42,11 @@ impl Upload<'_> {
     }
 
     /// Resolves when a wait or a lease ends. Call [`Connection::advance_upload`] next.
-    pub(super) async fn changed(&mut self) {
+    pub(super) fn poll_changed(&mut self, context: &mut Context<'_>) -> Poll<()> {
         match self {
-            Upload::Waiting(turn) => turn.await,
-            Upload::Admitted { lease, .. } => lease.await,
-            Upload::None | Upload::Slow => pending().await,
+            Upload::Waiting(turn) => turn.as_mut().poll(context),
+            Upload::Admitted { lease, .. } => lease.as_mut().poll(context),
+            Upload::None | Upload::Slow => Poll::Pending,
         }
     }
 }
