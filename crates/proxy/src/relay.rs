@@ -7,8 +7,8 @@
 //! ```
 //!
 //! - The relay has one [`Lane`] per shard in use. [`steering`] assigns requests to lanes, and
-//!   [`gather`] collects replies from several shards. With a single shard, most requests bypass the
-//!   inbox.
+//!   [`multi_shard`] coordinates those that span several. With a single shard, most requests bypass
+//!   the inbox.
 //! - A reply that changes the connection state is held until the server reports the new state, so
 //!   the [`context`] always matches the replies that the client has seen.
 //! - A client that caches keys misses invalidations while it has no link. It is told to flush its
@@ -20,8 +20,6 @@ mod context;
 mod deadline;
 mod drain;
 mod failover;
-mod fanout;
-mod gather;
 mod intake;
 mod lane;
 mod lanes;
@@ -29,6 +27,7 @@ mod lifecycle;
 mod link;
 mod login;
 mod merge;
+mod multi_shard;
 mod place;
 mod pops;
 mod queue;
@@ -121,10 +120,16 @@ impl Relay {
     pub fn advance(&mut self, now: Duration, router: &mut Router) {
         let env = &mut Env { now, router };
         let released = self.client.buffers.to_client.len();
+
+        // 1. Replies come first, because they make room for requests and update the context that
+        // all later steps use. The other lanes follow the active lane's context changes.
         self.lanes.active_mut().receive(&mut self.client, env);
         if !env.router.is_unsharded() {
             self.review_lanes(env);
         }
+
+        // 2. The replies may have dropped a link, ended the connection or completed a login. Each
+        // of these decides whether more requests are accepted, and under which limits.
         if self.client.context.has_redirect || env.router.client_ids.is_target(self.client.context.relay) {
             self.review_redirect(env);
         }
@@ -134,6 +139,9 @@ impl Relay {
         if !self.is_authenticated() {
             self.review_login(env);
         }
+
+        // 3. New requests join the lanes. The input limit applies to what remains unparsed, and a
+        // blocking command that has only just arrived must end too if its client is leaving.
         self.receive_requests(env);
         if !self.is_authenticated() {
             self.limit_input(env);
@@ -141,19 +149,24 @@ impl Relay {
         if self.client.lifecycle.ends_waits() {
             self.end_wait(env);
         }
+
+        // 4. Barriers depend on the requests in the lanes, and must be in place before any is sent.
         if !matches!(self.arrival, Arrival::Clear) {
             self.review_arrival(env);
         }
         if self.hangup.is_some() {
             self.review_hangup(env);
         }
+
+        // 5. Sending opens links, so only afterwards is it known which lanes lack a login or have
+        // requests in flight. A fan-out comes last, to hold back the output of all earlier steps.
         self.lanes.active_mut().send(&self.client, env);
         if !env.router.is_unsharded() {
             self.lanes.others_mut().iter_mut().for_each(|lane| lane.send(&self.client, env));
             self.spread_login(env);
             self.pause_early_lanes();
-            if self.client.fanout.is_some() {
-                self.hold_for_fanout(released, env.router);
+            if self.client.multi_shard.is_fanning_out() {
+                self.client.hold_for_fanout(released, &self.lanes, env.router);
             }
         }
     }
@@ -186,7 +199,7 @@ impl Relay {
         for lane in self.lanes.iter_mut() {
             lane.on_link_lost(id, reason, &mut self.client, env);
         }
-        self.hold_for_fanout(released, env.router);
+        self.client.hold_for_fanout(released, &self.lanes, env.router);
     }
 
     /// Whether the relay has refused all pending requests for a shard, and will keep refusing new
@@ -253,7 +266,7 @@ impl Relay {
         let to_servers = self.lanes.iter().map(|lane| lane.link.to_server.len()).sum();
         let from_servers: usize = self.lanes.iter().map(|lane| lane.link.from_server.len()).sum();
         // Only the messages that wait for a subscription have no limit of their own.
-        let early = if self.client.gather.is_some() { 0 } else { reorder.bytes };
+        let early = if self.client.multi_shard.is_gathering() { 0 } else { reorder.bytes };
         [buffers.from_client.len(), to_servers, from_servers + early + buffers.to_client.len()]
     }
 
@@ -279,8 +292,9 @@ impl Relay {
 
     fn receive_requests(&mut self, env: &mut Env) {
         loop {
-            let mut is_direct =
-                env.router.is_unsharded() && self.client.inbox.is_empty() && self.client.gather.is_none();
+            let mut is_direct = env.router.is_unsharded()
+                && self.client.inbox.is_empty()
+                && !self.client.multi_shard.is_gathering();
             while self.has_room()
                 && self.client.takes_replies()
                 && let Some(mut request) = self.client.intake.next(

@@ -1,19 +1,16 @@
 //! The client-facing state of a relay, shared by all of its lanes.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::cluster::ShardId;
 
 use super::{
     Env,
     context::{Context, QUEUED},
-    fanout::Fanout,
-    gather::{Gather, Parts},
     intake::Intake,
     lifecycle::Lifecycle,
     login::{Login, UNAUTHENTICATED_BYTES_MAX},
     merge::{advise_split, is_error},
+    multi_shard::MultiShard,
     place::{Scope, is_word},
     queue::Queue,
     redirect::Redirect,
@@ -48,15 +45,7 @@ pub(super) struct Client {
     pub(super) inbox: Queue,
     pub(super) reorder: Reorder,
     pub(super) context: Context,
-    /// The requests that have changed the context on one link, and not yet on the others.
-    pub(super) unshared: Vec<Vec<Bytes>>,
-    /// The shards that have lanes.
-    pub(super) shards: BTreeSet<ShardId>,
-    /// Set while a request visits all shards. No other one is in flight then.
-    pub(super) gather: Option<Box<Gather>>,
-    pub(super) fanout: Option<Box<Fanout>>,
-    /// The commands that are split by slots, by their positions.
-    pub(super) parts: BTreeMap<u64, Parts>,
+    pub(super) multi_shard: MultiShard,
     /// The scripts that this client sent with `EVAL`. A script is recorded before any server has
     /// checked it, so other clients must not see it.
     pub(super) scripts: Scripts,
@@ -75,11 +64,7 @@ impl Client {
             inbox: Queue::default(),
             reorder: Reorder::default(),
             context: Context::new(id),
-            unshared: Vec::new(),
-            shards: BTreeSet::from([ShardId::default()]),
-            gather: None,
-            fanout: None,
-            parts: BTreeMap::new(),
+            multi_shard: MultiShard::new(),
             scripts: Scripts::default(),
             lifecycle: Lifecycle::OPEN,
             login: Login::Missing,
@@ -104,7 +89,7 @@ impl Client {
         requests
             + self.buffers.to_client.len()
             + self.reorder.bytes
-            + self.fanout.as_ref().map_or(0, |fanout| fanout.held.len())
+            + self.multi_shard.held_bytes()
             + self.context.bytes()
             + self.scripts.bytes()
     }
@@ -136,17 +121,6 @@ impl Client {
     pub(super) fn reply(&mut self, request: &PendingRequest, replies: &[Bytes]) {
         let wanted = &replies[usize::from(!request.wants_reply)..];
         self.reorder.pass(request.position, wanted, &mut self.buffers.to_client);
-    }
-
-    /// Passes on a shard's messages, but not before the confirmation of their subscription.
-    pub(super) fn pass_messages(&mut self, shard: ShardId, messages: Bytes) {
-        match &mut self.gather {
-            Some(gather) if gather.is_unconfirmed(shard) && !messages.is_empty() => {
-                self.reorder.bytes += messages.len();
-                gather.held.push(messages);
-            }
-            _ => self.buffers.to_client.extend_from_slice(&messages),
-        }
     }
 
     pub(super) fn pass_invalidation(&mut self, push: Bytes) {

@@ -218,7 +218,7 @@ impl Lane {
         let is_between_requests = self.link.state.is_ready()
             && self.queue.has_unsent()
             && self.failover.is_none()
-            && client.gather.as_ref().is_none_or(|gather| !gather.has_begun());
+            && !client.multi_shard.has_visited();
         let has_state = client.context.listens() || !self.transaction.is_empty();
         (is_between_requests && !has_state && self.may_leave_link(client)).then_some(route.id)
     }

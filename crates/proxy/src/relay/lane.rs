@@ -175,8 +175,7 @@ impl Lane {
 
     pub(super) fn needs_link(&self, client: &Client) -> bool {
         // The context lacks the subscriptions that an unconfirmed lane must renew.
-        let is_unconfirmed = client.gather.as_ref().is_some_and(|gather| gather.is_unconfirmed(self.shard));
-        !is_unconfirmed
+        !client.multi_shard.is_unconfirmed(self.shard)
             && self.cursor != Cursor::Missed
             && (!self.queue.is_empty() || client.context.listens() && !client.lifecycle.is_closing())
     }

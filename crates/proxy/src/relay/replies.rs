@@ -11,9 +11,9 @@ use pontoon_resp::cluster::{Moved, Slot};
 use super::{
     Env,
     client::{Client, UNKNOWN},
-    fanout::wanted_messages,
     lane::{Cursor, Lane},
     link::{Deferred, Received, State},
+    multi_shard::wanted_messages,
     place::{Scope, is_word},
     queue::InFlight,
     request::{Kind, PendingRequest, Progress},
@@ -86,7 +86,7 @@ impl Lane {
                 self.deferred().position = Some(position);
             }
             Notice::Messages(position, mut messages) => {
-                if client.fanout.is_some() && !self.link.state.is_ready() {
+                if client.multi_shard.is_fanning_out() && !self.link.state.is_ready() {
                     messages = wanted_messages(&messages, &client.context);
                 }
                 client.pass_messages(self.shard, messages);
@@ -144,21 +144,22 @@ impl Lane {
             // A `REDIRECT` to this link may follow, and a failover at that moment would break it.
             self.link.state.stay_until(Duration::MAX);
         }
-        if let Some(gather) = &mut client.gather {
+        if client.multi_shard.is_gathering() {
             self.transaction.on_state(&mut state);
-            gather.state = Some(state);
+            client.multi_shard.hold_state(state);
             return self.finish_deferred(client, env);
         }
         let is_reset = is_word(&first.words, 0, "reset");
         let is_subscription = first.is_subscription();
-        let words = (client.shards.len() > 1 && !is_subscription).then(|| first.words.clone());
+        let words = (client.multi_shard.lane_count() > 1 && !is_subscription).then(|| first.words.clone());
         if is_subscription && !env.router.is_unsharded() {
-            client.begin_fanout(&self.deferred().replies, state.slots);
+            client.multi_shard.begin_fanout(&self.deferred().replies, state.slots, &client.context);
         }
         self.finish_deferred(client, env);
         self.transaction.on_state(&mut state);
-        if client.context.on_state(state) || is_reset {
-            client.unshared.extend(words);
+        let has_changed = client.context.on_state(state) || is_reset;
+        if has_changed && let Some(words) = words {
+            client.multi_shard.share(words);
         }
     }
 

@@ -8,8 +8,6 @@
 //! - After a split, the lanes drain before the new shard gets a request, so that nothing can
 //!   overtake an earlier request that the old shard redirects.
 
-use std::mem;
-
 use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
 use pontoon_resp::cluster::{ShardId, Slot};
 
@@ -56,7 +54,9 @@ impl Relay {
         if is_drained {
             let is_bound = env.router.is_unsharded() || self.transaction().binds_next_request();
             self.mode = if is_bound { Mode::Exclusive } else { independent };
-        } else if self.client.gather.is_some() || self.mode != Mode::Exclusive && self.mode != independent {
+        } else if self.client.multi_shard.is_gathering()
+            || self.mode != Mode::Exclusive && self.mode != independent
+        {
             return false;
         }
         let pin = env.router.pins.get(self.client.context.database);
@@ -112,7 +112,7 @@ impl Relay {
         );
         let is_up = |pin| router.owner(pin).is_some_and(|owner| !router.shard(owner).is_down());
         match first.scope {
-            scope if !scope.is_wide() || self.client.gather.is_some() => {}
+            scope if !scope.is_wide() || self.client.multi_shard.is_gathering() => {}
             _ if is_in_transaction || is_of_database && pin.is_some() => first.narrow(),
             // The other shards follow in a fan-out.
             _ if first.is_subscription() && pin.is_some_and(is_up) => {
@@ -159,7 +159,7 @@ impl Relay {
         // A change that can't reach all shards had better reach none.
         let begins_change = first.scope == Scope::Every(ResponsePolicy::AllSucceeded)
             && !matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
-            && self.client.gather.is_none();
+            && !self.client.multi_shard.is_gathering();
         if begins_change && let Some(down) = router.shards().find(|shard| shard.is_down()) {
             return if down.is_dead() { Target::Shard(down.id()) } else { Target::Wait };
         }
@@ -205,13 +205,13 @@ impl Relay {
 
     /// Moves the inbox's first request to the lane of a shard.
     fn assign_first(&mut self, shard: ShardId, env: &mut Env) {
-        self.client.shards.insert(shard);
+        self.client.multi_shard.add_lane(shard);
         let lane = self.lanes.entry(shard);
         let client = &mut self.client;
         let mut request = client.inbox.pop();
         request.shard = shard;
         if let Scope::Every(_) = request.scope {
-            client.gather.get_or_insert_default();
+            client.multi_shard.begin_visit();
         } else if request.kind == Kind::Write && is_word(&request.words, 0, "eval") {
             client.scripts.insert(&request.words[1], [shard].into());
         }
@@ -231,7 +231,7 @@ impl Relay {
 
     fn add_missing_lanes(&mut self, router: &Router) {
         for shard in router.shards() {
-            self.client.shards.insert(shard.id());
+            self.client.multi_shard.add_lane(shard.id());
             self.lanes.entry(shard.id());
         }
     }
@@ -241,7 +241,7 @@ impl Relay {
         if shard == self.lanes.active().shard {
             return;
         }
-        self.client.shards.insert(shard);
+        self.client.multi_shard.add_lane(shard);
         let transaction =
             self.lanes.active_mut().replace_transaction(Transaction::default(), &self.client, env);
         self.lanes.activate(shard);
@@ -250,16 +250,16 @@ impl Relay {
 
     /// Processes input on the inactive lanes, and updates all lanes after context or shard changes.
     pub(super) fn review_lanes(&mut self, env: &mut Env) {
-        if self.client.context.listens() && self.client.shards.len() < env.router.shard_count() {
+        if self.client.context.listens() && self.client.multi_shard.lane_count() < env.router.shard_count() {
             self.add_missing_lanes(env.router);
             // No server tracks the keys that have moved to a new shard.
             self.client.invalidate_cache();
         }
-        self.fan_out(env);
         let Relay { lanes, client, mode, .. } = self;
+        client.multi_shard.fan_out(lanes.others_mut(), env);
         lanes.others_mut().iter_mut().for_each(|lane| lane.receive(client, env));
         // An independent transaction changes no context, but may bring its first report.
-        let unshared = mem::take(&mut client.unshared);
+        let unshared = client.multi_shard.take_unshared();
         for words in if *mode == Mode::Exclusive { &unshared[..] } else { &[] } {
             for lane in lanes.others_mut() {
                 // These are common, and a new link would need the password again.
@@ -279,7 +279,10 @@ impl Relay {
         for lane in lanes.iter_mut() {
             lane.skip_visit_if_down(client, env);
             let shard = env.router.shard(lane.shard);
-            if lane.cursor == Cursor::Missed && client.gather.is_none() && !client.context.is_subscriber() {
+            if lane.cursor == Cursor::Missed
+                && !client.multi_shard.is_gathering()
+                && !client.context.is_subscriber()
+            {
                 lane.cursor = Cursor::FromStart;
             }
             // The shard is back, and the subscriber may have missed its messages.
@@ -303,10 +306,10 @@ impl Relay {
 
     /// Authenticates the client on every shard up front, because its password may change later.
     pub(super) fn spread_login(&mut self, env: &mut Env) {
-        if !self.has_used_keys || !self.client.context.has_login() || self.client.gather.is_some() {
+        if !self.has_used_keys || !self.client.context.has_login() || self.client.multi_shard.is_gathering() {
             return;
         }
-        if self.client.shards.len() < env.router.shard_count() {
+        if self.client.multi_shard.lane_count() < env.router.shard_count() {
             self.add_missing_lanes(env.router);
         }
         for lane in self.lanes.others_mut() {

@@ -9,13 +9,17 @@ use bytes::{Bytes, BytesMut};
 use pontoon_kv::Topic;
 use pontoon_resp::{FrameParser, Reply, ReplyParser, cluster::SlotRange};
 
-use super::{
-    Env, Relay,
-    client::Client,
-    context::Context,
-    lane::{Cursor, Lane},
+use super::MultiShard;
+use crate::{
+    Router,
+    relay::{
+        Env,
+        client::Client,
+        context::Context,
+        lane::{Cursor, Lane},
+        lanes::Lanes,
+    },
 };
-use crate::Router;
 
 /// A subscription change that one shard has confirmed and the others have yet to apply.
 #[derive(Debug, Default)]
@@ -24,27 +28,39 @@ pub(super) struct Fanout {
     requests: Vec<Vec<Bytes>>,
     /// For a client's first subscription, the slots of the shard that confirmed it.
     first_in: Option<SlotRange>,
-    pub(super) held: BytesMut,
+    held: BytesMut,
 }
 
-impl Client {
+impl MultiShard {
+    pub(in crate::relay) fn is_fanning_out(&self) -> bool {
+        self.fanout.is_some()
+    }
+
+    /// The size of the client output that a fan-out is holding back.
+    pub(in crate::relay) fn held_bytes(&self) -> usize {
+        self.fanout.as_ref().map_or(0, |fanout| fanout.held.len())
+    }
+
     /// Starts a fan-out from one shard's confirmations. Call this before updating the context.
-    pub(super) fn begin_fanout(&mut self, confirmations: &[Bytes], slots: SlotRange) {
+    pub(in crate::relay) fn begin_fanout(
+        &mut self,
+        confirmations: &[Bytes],
+        slots: SlotRange,
+        context: &Context,
+    ) {
         let fanout = self.fanout.get_or_insert_default();
         let changes = confirmations.iter().filter_map(|frame| kind_and_name(frame));
         fanout.requests.extend(changes.map(|(kind, name)| vec![kind.to_ascii_uppercase().into(), name]));
-        if !self.context.is_subscriber() {
+        if !context.is_subscriber() {
             fanout.first_in = Some(slots);
         }
     }
-}
 
-impl Relay {
     /// Passes new changes on to the other lanes, which have no requests.
-    pub(super) fn fan_out(&mut self, env: &Env) {
-        let Some(fanout) = &mut self.client.fanout else { return };
+    pub(in crate::relay) fn fan_out(&mut self, others: &mut [Lane], env: &Env) {
+        let Some(fanout) = &mut self.fanout else { return };
         let adds = fanout.requests.iter().any(|words| !words[0].ends_with(b"UNSUBSCRIBE"));
-        for lane in self.lanes.others_mut() {
+        for lane in others {
             // A shard that has split off since continues from its origin.
             if adds && fanout.first_in.is_some_and(|slots| !slots.contains(lane.shard.0)) {
                 lane.cursor = Cursor::Unconfirmed;
@@ -60,29 +76,31 @@ impl Relay {
         fanout.requests.clear();
         fanout.first_in = None;
     }
+}
 
+impl Client {
     /// Holds back the client output beyond the first `released` bytes, or releases everything if
     /// the fan-out is complete.
     #[cold]
-    pub(super) fn hold_for_fanout(&mut self, released: usize, router: &Router) {
+    pub(in crate::relay) fn hold_for_fanout(&mut self, released: usize, lanes: &Lanes, router: &Router) {
         let is_behind = |lane: &Lane| {
             !lane.link.state.is_ready()
                 && !router.shard(lane.shard).is_down()
-                && (lane.link.state.stream().is_some() || lane.needs_link(&self.client))
+                && (lane.link.state.stream().is_some() || lane.needs_link(self))
         };
-        let must_wait = !self.client.lifecycle.is_closing() && self.lanes.iter().any(is_behind);
-        let Some(mut fanout) = self.client.fanout.take() else { return };
-        let to_client = &mut self.client.buffers.to_client;
+        let must_wait = !self.lifecycle.is_closing() && lanes.iter().any(is_behind);
+        let Some(mut fanout) = self.multi_shard.fanout.take() else { return };
+        let to_client = &mut self.buffers.to_client;
         fanout.held.extend_from_slice(&to_client.split_off(released));
         match must_wait {
-            true => self.client.fanout = Some(fanout),
+            true => self.multi_shard.fanout = Some(fanout),
             false => to_client.extend_from_slice(&fanout.held),
         }
     }
 }
 
 /// Filters out messages for subscriptions that the client has already cancelled.
-pub(super) fn wanted_messages(messages: &[u8], context: &Context) -> Bytes {
+pub(in crate::relay) fn wanted_messages(messages: &[u8], context: &Context) -> Bytes {
     let (mut rest, mut wanted) = (BytesMut::from(messages), BytesMut::new());
     while let Ok(Some(frame)) = FrameParser::default().parse(&mut rest) {
         let Some((kind, name)) = kind_and_name(&frame) else { continue };

@@ -11,14 +11,18 @@ use pontoon_connection::protocol::ReportedState;
 use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
 use pontoon_resp::cluster::{ShardId, Slot};
 
-use super::{
-    Env,
-    client::Client,
-    merge::{self, Piece, is_error},
-    place::{Scope, is_word},
-    request::{Kind, PendingRequest},
+use super::MultiShard;
+use crate::{
+    Router,
+    relay::{
+        Env,
+        client::Client,
+        merge::{self, Piece, is_error},
+        place::{Scope, is_word},
+        request::{Kind, PendingRequest},
+    },
+    scripts::Scripts,
 };
-use crate::{Router, scripts::Scripts};
 
 /// The replies so far to a request for all shards.
 #[derive(Debug, Default)]
@@ -29,9 +33,9 @@ pub(super) struct Gather {
     /// The shards below this slot have changed the client's subscriptions.
     unconfirmed_end: Slot,
     /// Pushes that must follow the reply.
-    pub(super) held: Vec<Bytes>,
+    held: Vec<Bytes>,
     /// The connection state reported by the latest shard, applied once all shards have replied.
-    pub(super) state: Option<ReportedState>,
+    state: Option<ReportedState>,
 }
 
 /// The replies so far to a command that is split by slots.
@@ -45,13 +49,39 @@ pub(super) struct Parts {
     pieces: BTreeMap<u16, Piece>,
 }
 
-impl Gather {
-    pub(super) fn has_begun(&self) -> bool {
-        !self.pieces.is_empty() || !self.skipped.is_empty()
+impl MultiShard {
+    /// Records that a request for all shards has been assigned to a lane.
+    pub(in crate::relay) fn begin_visit(&mut self) {
+        self.gather.get_or_insert_default();
+    }
+
+    /// Whether a request for all shards is in progress.
+    pub(in crate::relay) fn is_gathering(&self) -> bool {
+        self.gather.is_some()
+    }
+
+    /// Whether a request for all shards is past its first shard.
+    pub(in crate::relay) fn has_visited(&self) -> bool {
+        self.gather.as_ref().is_some_and(|gather| gather.has_begun())
     }
 
     /// Whether a shard has changed the subscriptions, and the client has no confirmation yet.
-    pub(super) fn is_unconfirmed(&self, shard: ShardId) -> bool {
+    pub(in crate::relay) fn is_unconfirmed(&self, shard: ShardId) -> bool {
+        self.gather.as_ref().is_some_and(|gather| gather.is_unconfirmed(shard))
+    }
+
+    /// Keeps a shard's report of the connection state until all shards have replied.
+    pub(in crate::relay) fn hold_state(&mut self, state: ReportedState) {
+        self.gather.as_mut().expect("a request is visiting the shards").state = Some(state);
+    }
+}
+
+impl Gather {
+    fn has_begun(&self) -> bool {
+        !self.pieces.is_empty() || !self.skipped.is_empty()
+    }
+
+    fn is_unconfirmed(&self, shard: ShardId) -> bool {
         shard.0 < self.unconfirmed_end
     }
 
@@ -84,12 +114,25 @@ impl Gather {
 }
 
 impl Client {
+    /// Passes on a shard's messages, but not before the confirmation of their subscription.
+    pub(in crate::relay) fn pass_messages(&mut self, shard: ShardId, messages: Bytes) {
+        match &mut self.multi_shard.gather {
+            Some(gather) if gather.is_unconfirmed(shard) && !messages.is_empty() => {
+                self.reorder.bytes += messages.len();
+                gather.held.push(messages);
+            }
+            _ => self.buffers.to_client.extend_from_slice(&messages),
+        }
+    }
+
     /// Replaces the inbox's first request by one for each of its slots.
-    pub(super) fn split_first(&mut self, policy: ResponsePolicy) {
+    pub(in crate::relay) fn split_first(&mut self, policy: ResponsePolicy) {
         let PendingRequest { position, words, kind, received_at, wants_reply, .. } = self.inbox.pop();
         let (parts, positions) = merge::split(&words);
         let (count, writes) = (parts.len(), kind.writes());
-        self.parts.insert(position, Parts { policy, count, positions, writes, pieces: BTreeMap::new() });
+        self.multi_shard
+            .parts
+            .insert(position, Parts { policy, count, positions, writes, pieces: BTreeMap::new() });
         for (index, words) in parts.into_iter().enumerate().rev() {
             let (scope, part) = (Scope::Part(index as u16), PendingRequest::new(words, kind, received_at));
             self.inbox.push_first(PendingRequest { position, scope, wants_reply, ..part });
@@ -97,11 +140,12 @@ impl Client {
     }
 
     /// Takes the reply to a part of a split command.
-    pub(super) fn on_part(&mut self, request: &PendingRequest, index: u16, reply: Bytes) {
-        let mut parts = self.parts.remove(&request.position).expect("a part belongs to a command");
+    pub(in crate::relay) fn on_part(&mut self, request: &PendingRequest, index: u16, reply: Bytes) {
+        let mut parts =
+            self.multi_shard.parts.remove(&request.position).expect("a part belongs to a command");
         parts.pieces.insert(index, self.piece(request, request.shard, reply));
         if parts.pieces.len() < parts.count {
-            self.parts.insert(request.position, parts);
+            self.multi_shard.parts.insert(request.position, parts);
             return;
         }
         let pieces: Vec<Piece> = parts.pieces.into_values().collect();
@@ -110,7 +154,7 @@ impl Client {
     }
 
     /// Takes one shard's reply to a request for all shards, and goes on to the next shard.
-    pub(super) fn on_visit(
+    pub(in crate::relay) fn on_visit(
         &mut self,
         mut request: PendingRequest,
         policy: ResponsePolicy,
@@ -122,7 +166,7 @@ impl Client {
         if let Some(last) = last {
             env.router.on_last_slot(request.shard, last);
         }
-        let mut gather = self.gather.take().unwrap_or_default();
+        let mut gather = self.multi_shard.gather.take().unwrap_or_default();
         let owner = env.router.owner(slot).map(|id| env.router.shard(id));
         let is_skipped = is_own
             && matches!(request.policy, RequestPolicy::AllShards(Reach::Serving, _))
@@ -130,7 +174,7 @@ impl Client {
         let mut next = match (policy, &gather.state) {
             // A shard that has split off since is renewed from its origin, unless it has a lane.
             (ResponsePolicy::Subscription, Some(state)) if !is_own => {
-                let lanes = self.shards.iter().map(|shard| shard.0).filter(|first| *first > slot);
+                let lanes = self.multi_shard.shards.iter().map(|shard| shard.0).filter(|first| *first > slot);
                 lanes.chain(state.slots.last.next()).min()
             }
             // A server's own command has no range. It reaches all shards known after its reply.
@@ -155,20 +199,20 @@ impl Client {
         if policy == ResponsePolicy::Subscription {
             gather.unconfirmed_end = next;
         }
-        self.gather = Some(gather);
+        self.multi_shard.gather = Some(gather);
         (request.kind, _) = Kind::of(&request.words);
         self.inbox.push_first(request.for_slot(next));
     }
 
     /// Handles a redirect which reveals that the request's database is pinned to another shard.
-    pub(super) fn on_visit_moved(
+    pub(in crate::relay) fn on_visit_moved(
         &mut self,
         mut request: PendingRequest,
         policy: ResponsePolicy,
         pin: Slot,
         env: &mut Env,
     ) {
-        match self.gather.take().filter(|gather| gather.has_begun()) {
+        match self.multi_shard.gather.take().filter(|gather| gather.has_begun()) {
             // Only the database's shard can have answered.
             Some(gather) => self.end_gather(*gather, &request, policy, env),
             None => {
