@@ -62,7 +62,7 @@ fn setting_lists_omit_unchanged_databases() {
         get_json(&cluster, "/api/cluster")["settings"].as_array().unwrap().len(),
         list.lines().count()
     );
-    assert_eq!(run(&["serve", "--help"]).stdout.matches(" --db").count(), 2);
+    assert_eq!(run(&["serve", "--help"]).stdout.matches(" --db").count(), 3);
 }
 
 #[test]

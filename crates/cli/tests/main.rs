@@ -25,6 +25,7 @@ mod hanging_disk;
 mod hostile_clients;
 mod impatient_clients;
 mod isolation;
+mod local_reads;
 mod log_output;
 mod long_writes;
 mod members;

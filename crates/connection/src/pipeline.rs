@@ -215,13 +215,21 @@ impl Pipeline {
         self.waiting += 1;
         match (request, waiting.access) {
             // A logged read is never postponed. Submitted again, it would see later writes.
-            (Request::Plain(command), Access::LoggedRead) => Request::LoggedRead(command),
-            (Request::Plain(command), Access::Guarded(guard)) => {
+            (Request::Plain(command) | Request::RecentRead(command), Access::LoggedRead) => {
+                Request::LoggedRead(command)
+            }
+            (Request::Plain(command) | Request::RecentRead(command), Access::Guarded(guard)) => {
                 waiting.copy = Some(Box::new(Request::Plain(command.clone())));
                 Request::Guarded(guard, command)
             }
-            (request, access @ (Access::Read | Access::Unordered))
-                if access == Access::Read || request.command().is_some_and(Command::is_read) =>
+            // Otherwise the read would overtake the earlier one, and have to be repeated.
+            (Request::RecentRead(command), _) if self.order.has_linearizable_reads() => {
+                waiting.copy = Some(Box::new(Request::Plain(command.clone())));
+                self.reads.push_back(number);
+                Request::Plain(command)
+            }
+            (request, access @ (Access::Read | Access::RecentRead | Access::Unordered))
+                if access != Access::Unordered || request.command().is_some_and(Command::is_read) =>
             {
                 waiting.copy = Some(Box::new(request.clone()));
                 self.reads.push_back(number);

@@ -16,9 +16,9 @@ mod notice;
 use std::{ops::Range, str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{Database, Grant, Index, Seq, SessionId, Topic};
+use pontoon_kv::{Database, Grant, Index, NodeId, Seq, SessionId, Topic};
 pub use pontoon_replica::{ApplyState, Condition};
-use pontoon_resp::{cluster::ShardId, encode_request_start, encode_word};
+use pontoon_resp::{Reply, cluster::ShardId, encode_request_start, encode_word};
 
 pub use self::notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice};
 
@@ -28,9 +28,6 @@ pub const PROXY: &str = "PROXY";
 /// The protocol version. Proxies and servers are upgraded independently, so a proxy states its
 /// version on every connection.
 pub const VERSION: u32 = 5;
-
-/// The reply to `PROXY BEGIN` when the client must authenticate before it can run commands.
-pub const ANONYMOUS: &str = "ANONYMOUS";
 
 /// Interval of [`Notice::Status`], while a server owes replies to a proxy's router.
 pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(40);
@@ -63,7 +60,7 @@ pub enum Control {
     Streams,
     /// `PROXY BEGIN version cluster shard client secret`: starts a link. The arguments are the
     /// cluster id and shard that the proxy expects, the link's `CLIENT ID`, and the secret that
-    /// grants access to the proxy's sessions. The reply is `+OK` or the status [`ANONYMOUS`].
+    /// grants access to the proxy's sessions. The reply is a [`Greeting`].
     Begin(Bytes, ShardId, u64, Grant),
     /// `PROXY OPEN secret`: like `SESSION OPEN`, for a session that the proxy lends to its links.
     Open(Grant),
@@ -72,7 +69,8 @@ pub enum Control {
     Requeue(Grant, SessionId, Seq),
     /// `PROXY PING version name is-route padding`: a heartbeat, executed as a read to prove that
     /// the server is available. The reply holds `session-ttl` in milliseconds, `session-window`,
-    /// and the shard's last slot. The first ping also enables [`Notice::Status`].
+    /// and the shard's last slot. If any database has local reads, it ends with a bit mask of those
+    /// databases. The first ping also enables [`Notice::Status`].
     Ping {
         /// The sender.
         proxy: Announcement,
@@ -105,6 +103,16 @@ pub struct Announcement {
     pub is_route: bool,
 }
 
+/// The reply to `PROXY BEGIN`: `+OK member` or `+ANONYMOUS member`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Greeting {
+    /// Whether the client must authenticate before it can run commands.
+    pub is_anonymous: bool,
+    /// The server that the link has reached, which may differ from the address's previous owner. A
+    /// server of version 0.1.0 doesn't name itself.
+    pub member: Option<NodeId>,
+}
+
 /// The prefix that a proxy adds to a client's request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Envelope {
@@ -113,6 +121,10 @@ pub struct Envelope {
     /// `PROXY RANGE`: wraps the reply in an array, followed by the last slot that the shard owned
     /// at execution time. Errors from the server itself aren't wrapped.
     pub has_range: bool,
+    /// `PROXY LOCAL`: this server has applied everything that the proxy's clients have seen, so it
+    /// may answer without a quorum if the request and its database allow that. It has no effect
+    /// together with a range or a write id.
+    pub is_local: bool,
     /// `PROXY WRITE session seq ack`: the write's id. An envelope without a request *cancels* the
     /// write, so that no copy can execute later. The server then returns the recorded reply, or an
     /// integer if there is none.
@@ -186,6 +198,22 @@ impl Announcement {
     }
 }
 
+impl Greeting {
+    /// Parses the frame of a successful reply.
+    pub fn parse(frame: &[u8]) -> Greeting {
+        let mut words = frame.trim_ascii_end().split(|byte| *byte == b' ');
+        let is_anonymous = words.next() == Some(b"+ANONYMOUS");
+        Greeting { is_anonymous, member: words.next().and_then(number).map(NodeId) }
+    }
+}
+
+impl From<Greeting> for Reply {
+    fn from(Greeting { is_anonymous, member }: Greeting) -> Reply {
+        let status = if is_anonymous { "ANONYMOUS" } else { "OK" };
+        Reply::Status(member.map_or(status.into(), |member| format!("{status} {member}").into()))
+    }
+}
+
 impl Envelope {
     /// Strips the envelope from a request and returns it. The envelope is empty if there was none.
     pub fn open(words: &mut Vec<Bytes>) -> Envelope {
@@ -198,11 +226,12 @@ impl Envelope {
             envelope.age = Some(Duration::from_millis(ms));
             words.drain(..3);
         }
-        if let [proxy, range, _, ..] = &words[..]
-            && range == "RANGE"
+        if let [proxy, name, _, ..] = &words[..]
+            && (name == "RANGE" || name == "LOCAL")
             && proxy == PROXY
         {
-            envelope.has_range = true;
+            envelope.has_range = name == "RANGE";
+            envelope.is_local = name == "LOCAL";
             words.drain(..2);
         }
         if let [proxy, write, session, seq, ack, ..] = &words[..]
@@ -219,10 +248,10 @@ impl Envelope {
     /// Appends a request in this envelope to `out`.
     pub fn encode(&self, words: &[Bytes], out: &mut BytesMut) {
         let age_words = if self.age.is_some() { 3 } else { 0 };
-        let range_words = if self.has_range { 2 } else { 0 };
+        let flag_words = if self.has_range || self.is_local { 2 } else { 0 };
         let write_words = if self.write.is_some() { 5 } else { 0 };
         // Each request of a proxy passes here, so the fixed words are already encoded.
-        encode_request_start(age_words + range_words + write_words + words.len(), out);
+        encode_request_start(age_words + flag_words + write_words + words.len(), out);
         let mut text = itoa::Buffer::new();
         if let Some(age) = self.age {
             out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nAGAIN\r\n");
@@ -230,6 +259,8 @@ impl Envelope {
         }
         if self.has_range {
             out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nRANGE\r\n");
+        } else if self.is_local {
+            out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nLOCAL\r\n");
         }
         if let Some((session, seq, ack)) = self.write {
             out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nWRITE\r\n");

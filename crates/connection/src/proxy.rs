@@ -7,6 +7,7 @@ use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
     ClusterId, Command, Credentials, Grant, Limits, Principal, Seq, SessionId, WriteId, WriteKind,
     blocking::BlockingCall,
+    registry::{ADMIN, BATCH, Categories, PUBSUB, USES_INDEXES},
 };
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{
@@ -193,6 +194,29 @@ impl Proxied {
     }
 }
 
+/// Handles [`Envelope::is_local`]: lets a plain read of keys skip the quorum if its database has
+/// local reads. Any other action is returned unchanged, as is a read by a client that is watching
+/// or tracking keys.
+pub fn read_locally<S>(
+    action: Action<S>,
+    limits: &Limits,
+    transaction: &Transaction,
+    tracking: &Tracking,
+) -> Action<S> {
+    match action {
+        Action::Request(Request::Plain(command))
+            if limits.has_local_reads(command.database())
+                && command.spec().is_in(Categories::READ)
+                && !command.spec().has(ADMIN | BATCH | PUBSUB | USES_INDEXES)
+                && transaction.watched_keys() == 0
+                && tracking.options().is_none() =>
+        {
+            Action::Request(Request::RecentRead(command))
+        }
+        action => action,
+    }
+}
+
 /// Checks that a new link has reached the cluster that its proxy expects.
 ///
 /// # Errors
@@ -233,7 +257,8 @@ pub fn ping<S>(limits: &Limits, slots: SlotRange, is_padded: bool) -> Action<S> 
     let numbers =
         [limits.session_ttl_ms.cast_signed(), limits.session_window.into(), slots.last.number().into()];
     let padding = is_padded.then(|| Reply::Bytes(PADDING.into()));
-    let elements = numbers.into_iter().map(Reply::Integer).chain(padding).collect();
+    let local = (limits.local_databases != 0).then(|| Reply::Integer(limits.local_databases.into()));
+    let elements = numbers.into_iter().map(Reply::Integer).chain(padding).chain(local).collect();
     Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(elements)]))
 }
 

@@ -52,8 +52,12 @@ fn version_5_requests_are_understood() {
 
     let mut request = words("PROXY AGAIN 20 PROXY RANGE PROXY WRITE 3 5 4 INCR key");
     let (age, write) = (Some(Duration::from_millis(20)), Some((SessionId(3), Seq(5), Seq(4))));
-    assert_eq!(Envelope::open(&mut request), Envelope { age, has_range: true, write });
+    assert_eq!(Envelope::open(&mut request), Envelope { age, has_range: true, is_local: false, write });
     assert_eq!(request, words("INCR key"));
+
+    let mut request = words("PROXY AGAIN 20 PROXY LOCAL GET key");
+    assert_eq!(Envelope::open(&mut request), Envelope { age, is_local: true, ..Envelope::default() });
+    assert_eq!(request, words("GET key"));
 }
 
 #[test]

@@ -35,8 +35,6 @@ pub enum Mutant {
     ClockCatchesUp,
     /// A script's random numbers depend on the script that ran before it.
     ScriptsShareState,
-    /// A read has no deadline while it is waiting for an unresponsive disk.
-    HangingReadWaits,
 
     /// A cluster's log begins at entry 1, so a server that joins may get no snapshot.
     JoinsWithoutSnapshot,
@@ -106,6 +104,8 @@ pub enum Mutant {
     ClosesDuringPop,
     /// A proxy doesn't tell the next server which keys its client watches.
     ProxyForgetsWatch,
+    /// After a failover, a proxy allows local reads on a server that may be behind its position.
+    ProxyForgetsPosition,
     /// A server renews a subscription without the messages that the subscriber has missed.
     RenewalSkipsMessages,
     /// An invalidation overtakes the replies to its connection's earlier reads.

@@ -30,6 +30,7 @@
 
 mod barriers;
 mod driver;
+mod local_reads;
 mod logins;
 mod relay;
 mod router;

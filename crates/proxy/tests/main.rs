@@ -6,6 +6,7 @@ mod dead_shards;
 mod deadlines;
 mod drain;
 mod lanes;
+mod local_reads;
 mod login;
 mod pops;
 mod relay;

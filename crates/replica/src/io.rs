@@ -32,6 +32,9 @@ pub enum Request {
     /// A possibly stale read that involves no other member. It observes every entry that this
     /// member knows to be committed. Without a leader, it waits like any other read.
     LocalRead(Command),
+    /// Like [`Request::LocalRead`], but also observes every write that was acknowledged more than a
+    /// second ago. A member without such a recent read index asks for one, as for any other read.
+    RecentRead(Command),
     /// A write that consumes data for a blocking command such as `BLPOP`. The data would be lost if
     /// the client missed the reply, so once the write is proposed, its deadline is suspended until
     /// [`Input::ClientLeft`].
@@ -89,6 +92,7 @@ impl Request {
             | Request::LoggedRead(command)
             | Request::Guarded(_, command)
             | Request::LocalRead(command)
+            | Request::RecentRead(command)
             | Request::Take(command)
             | Request::WithId(_, command) => Some(command),
             _ => None,

@@ -237,6 +237,7 @@ impl Replica {
             clock_ahead_ms: if self.leads() { self.clock.ahead_ms(self.clock_state()) } else { 0 },
             apply_state: self.apply_state(),
             waiting: self.waiting() as u64,
+            local_reads: self.read_index.reads.local_reads(),
             is_stopping: self.requests.is_stopping(),
             is_removed: self.is_removed(),
             resignation: self.leadership.recent_resignation(),

@@ -79,6 +79,8 @@ pub struct Status {
     pub apply_state: ApplyState,
     /// The number of requests without an answer.
     pub waiting: u64,
+    /// The number of [recent reads](crate::Request::RecentRead) so far that needed no quorum.
+    pub local_reads: u64,
     /// Whether the member refuses new requests, because its server is about to stop.
     pub is_stopping: bool,
     /// Whether other members say that this one was removed from the cluster.

@@ -46,8 +46,11 @@ struct Args {
     /// Like --applications, but through a proxy
     #[arg(long)]
     proxy: bool,
+    /// Like --proxy, with an additional database that has local reads
+    #[arg(long)]
+    local_reads: bool,
     /// Check that clusters with default settings keep serving while servers are degraded
-    #[arg(long, conflicts_with_all = ["applications", "proxy", "splits"])]
+    #[arg(long, conflicts_with_all = ["applications", "proxy", "local_reads", "splits"])]
     #[arg(conflicts_with_all = ["faults", "clerks", "plain_clients", "swarm", "faults_for_us"])]
     gray: bool,
     /// Let an operator split shards
@@ -148,6 +151,7 @@ const COMMAND: &str = "cargo run --release -p pontoon-sim --";
 fn draw(seed: u64, args: &Args) -> Scenario {
     let scenario = Scenario::from_seed(seed);
     let scenario = match (args.proxy, args.applications) {
+        _ if args.local_reads => scenario.with_local_reads(),
         (true, _) => scenario.with_proxy(),
         (false, true) => scenario.with_applications(),
         (false, false) => scenario,
@@ -160,6 +164,7 @@ fn repeat(seed: u64, args: &Args) -> String {
     let flags = [
         (args.applications, " --applications"),
         (args.proxy, " --proxy"),
+        (args.local_reads, " --local-reads"),
         (args.splits, " --splits"),
         (args.gray, " --gray"),
     ];

@@ -34,6 +34,8 @@ pub struct Scenario {
     pub applications: bool,
     /// Whether the applications use a proxy.
     pub proxy: bool,
+    /// Whether other clients of the proxy check local reads.
+    pub local_reads: bool,
     pub workload: Workload,
     pub faults: FaultPlan,
     pub faults_for_us: u64,
@@ -127,6 +129,7 @@ impl Scenario {
             swarm,
             applications: false,
             proxy: false,
+            local_reads: false,
             workload,
             faults,
             faults_for_us,
@@ -152,6 +155,11 @@ impl Scenario {
             self.faults_for_us = 5 * SECOND;
         }
         Scenario { proxy: true, ..self.with_applications() }
+    }
+
+    /// Like [`Scenario::with_proxy`], with an additional database that has local reads.
+    pub fn with_local_reads(self) -> Scenario {
+        Scenario { local_reads: true, ..self.with_proxy() }
     }
 
     /// Adds an operator who splits shards. With `shards`, the run lasts until there are that many.
@@ -198,6 +206,9 @@ impl Scenario {
         if self.proxy {
             let has_faults = !self.setup.steady_proxy_links || !self.faults.kinds.is_empty();
             world.add_random_proxy(!has_faults && self.splits.is_none());
+        }
+        if self.local_reads {
+            world.add_cache_users();
         }
         if self.applications {
             world.add_applications();

@@ -7,6 +7,7 @@ mod hanging_reads;
 mod import;
 mod late_round;
 mod late_snapshot;
+mod local_reads;
 mod long_snapshot;
 mod membership;
 mod sessions;
@@ -60,6 +61,8 @@ pub enum Script {
     LearnerReads,
     /// A late snapshot doesn't replace a newer state
     LateSnapshot,
+    /// Local reads never go back in time while the proxy changes servers
+    LocalReads,
     /// Entries that are appended during a snapshot transfer stay in the log
     LongSnapshot,
     /// A single voter loses its first writes as the leader after a learner has received them
@@ -123,6 +126,7 @@ impl Script {
             Script::HeldWrites => splits::held_writes(world, leader),
             Script::Import => import::run(world, seed),
             Script::LateRound => late_round::run(world, leader),
+            Script::LocalReads => local_reads::run(world),
             Script::LearnerReads => membership::learner_reads(world, leader),
             Script::LateSnapshot => late_snapshot::run(world, leader),
             Script::LongSnapshot => long_snapshot::run(world, leader),

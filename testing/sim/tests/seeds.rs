@@ -78,6 +78,19 @@ fn some_seeds_pass_with_splits() {
     }
 }
 
+#[test]
+fn some_seeds_pass_with_local_reads() {
+    let mut total = Counts::default();
+    for seed in 2..=short_or_long(3, 20) {
+        let report = Scenario::from_seed(seed).with_local_reads().with_splits(None).run(Trace::Off);
+        let replay =
+            format!("cargo run --release -p pontoon-sim -- --seed {seed} --trace --splits --local-reads");
+        assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
+        total.merge(&report.counts);
+    }
+    assert!(total.get("local reads") + total.get("local reads after a split") > 0, "{total}");
+}
+
 fn run_applications(seeds: u64, change: fn(Scenario) -> Scenario, flag: &str) -> Counts {
     let mut total = Counts::default();
     for seed in 1..=seeds {

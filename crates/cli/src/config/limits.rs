@@ -65,6 +65,9 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
         Unit::Eviction => setting
             .parse_config(text)
             .ok_or_else(|| format!("{text:?} isn't a policy: use noeviction, allkeys or volatile")),
+        Unit::Reads => setting
+            .parse_config(text)
+            .ok_or_else(|| format!("{text:?} isn't a read mode: use linearizable or local")),
         Unit::Events => setting.parse_config(text).ok_or_else(|| format!("use {}", EventFlags::VALID)),
     };
     let value = value.map_err(|error| format!("{name}: {error}"))?;
@@ -76,7 +79,7 @@ pub fn parse_setting(setting: Setting, text: &str) -> Result<u64, String> {
 
 fn flag(setting: Setting) -> Arg {
     let default = setting.format(Limits::DEFAULT.get(setting));
-    // The help shows the flags of database 1 in place of all 32.
+    // The help shows the flags of database 1 in place of all 48.
     let database = setting.database().map(|database| database.number());
     let others = database.map_or("", |_| " Replace the 1 with any database number from 0 to 15.");
     Arg::new(setting.name())
@@ -90,6 +93,7 @@ fn flag(setting: Setting) -> Arg {
             Unit::Mode => "no|yes|strict",
             Unit::Events => "FLAGS",
             Unit::Eviction => "POLICY",
+            Unit::Reads => "linearizable|local",
         })
         .value_parser(move |text: &str| parse_setting(setting, text))
         .help(format!(

@@ -30,12 +30,14 @@ const READS_BEFORE_QUERY_MAX: u32 = 16;
 
 /// Counts a connection's requests in flight.
 ///
-/// Invariant: while there are `reads`, the other counts are 0.
+/// Invariant: while there are `reads`, no request is in the log.
 #[derive(Debug, Default)]
 pub(crate) struct Order {
     writes: u32,
     logged_reads: u32,
     reads: u32,
+    /// The number of `reads` that have [`Access::RecentRead`].
+    recent_reads: u32,
     chained: u32,
     /// Size of all requests of the latest chain.
     chain_bytes: u64,
@@ -59,6 +61,8 @@ pub(crate) enum Access {
     LoggedRead,
     /// A read that waits for a read index.
     Read,
+    /// A read that may reuse a recent read index.
+    RecentRead,
     /// A read or a write in a chain.
     Guarded(Guard),
 }
@@ -68,11 +72,16 @@ impl Order {
     pub(crate) fn access(&self, request: &Request, chaining: impl FnOnce() -> Chaining) -> Option<Access> {
         if self.chained > 0 {
             let is_open = self.chain_bytes < CHAIN_BYTES_MAX && chaining() == Chaining::BeginOrContinue;
-            let continues = is_open && matches!(request, Request::Plain(command) if fits_chain(command));
+            let continues = is_open
+                && matches!(request, Request::Plain(command) | Request::RecentRead(command) if fits_chain(command));
             return continues.then_some(Access::Guarded(Guard::Chained));
         }
         match request {
             Request::Plain(command) if command.is_read() => self.read_access(command, chaining),
+            Request::RecentRead(command) => match self.read_access(command, chaining)? {
+                Access::Read => Some(Access::RecentRead),
+                logged => Some(logged),
+            },
             Request::WithId(..) if request.is_once() => Some(Access::Unordered),
             Request::Plain(_) | Request::WithId(..) => (self.reads == 0).then_some(Access::Write),
             Request::LoggedRead(_) => (self.reads == 0).then_some(Access::LoggedRead),
@@ -95,8 +104,14 @@ impl Order {
         (fits_chain(command) && chaining() != Chaining::Never).then_some(Access::Guarded(Guard::Trial))
     }
 
+    /// Whether a read in flight needs a new read index.
+    pub(crate) fn has_linearizable_reads(&self) -> bool {
+        self.reads > self.recent_reads
+    }
+
     /// Counts a request of this size that was submitted.
     pub(crate) fn enter(&mut self, access: Access, bytes: u64) {
+        self.recent_reads += u32::from(access == Access::RecentRead);
         if let Access::Guarded(guard) = access {
             self.chain_bytes = bytes + if guard == Guard::Chained { self.chain_bytes } else { 0 };
         }
@@ -107,6 +122,7 @@ impl Order {
 
     /// Removes an answered request from the counts.
     pub(crate) fn leave(&mut self, access: Access) {
+        self.recent_reads -= u32::from(access == Access::RecentRead);
         if let Some(count) = self.count(access) {
             *count -= 1;
         }
@@ -117,7 +133,7 @@ impl Order {
             Access::Unordered => None,
             Access::Write => Some(&mut self.writes),
             Access::LoggedRead => Some(&mut self.logged_reads),
-            Access::Read => Some(&mut self.reads),
+            Access::Read | Access::RecentRead => Some(&mut self.reads),
             Access::Guarded(_) => Some(&mut self.chained),
         }
     }

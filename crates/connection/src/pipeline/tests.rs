@@ -156,3 +156,20 @@ fn a_finished_reply_may_sit_between_postponed_reads() {
     }
     assert!(pipeline.is_empty());
 }
+
+#[test]
+fn a_local_read_never_overtakes_an_earlier_request() {
+    let recent = || Request::RecentRead(get());
+    for (earlier, expected) in [
+        (recent(), recent()),
+        (Request::Plain(get()), Request::Plain(get())),
+        (Request::Plain(Command::set("k", "v")), Request::LoggedRead(get())),
+    ] {
+        let mut pipeline = Pipeline::default();
+        let [_, submitted] = [earlier, recent()].map(|request| {
+            let access = pipeline.access(&request, || Chaining::Never).unwrap();
+            pipeline.submit(request, access, None, RequestTimer::new(get().spec(), Vec::new())).1
+        });
+        assert_eq!(submitted, expected);
+    }
+}

@@ -3,10 +3,13 @@
 //! Each setting is one row in the table below, which drives the `pontoon serve` flags, their
 //! environment variables, the configuration file, `pontoon config` and `CONFIG`.
 
+mod exceeded;
+
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
+pub use self::exceeded::LimitExceeded;
 use crate::{Database, EvictionPolicy, FeatureLevel, Limit, Quota, Quotas, redis::event_flags::EventFlags};
 
 /// Defines [`Limits`] and [`Setting::ALL`] from rows of this form:
@@ -31,23 +34,33 @@ macro_rules! settings {
             pub level: FeatureLevel,
             /// The values of `dbN-bytes-max` and `dbN-eviction`.
             pub quotas: Quotas,
+            /// The values of `dbN-reads`: bit N is set if database N has `local` reads.
+            pub local_databases: u16,
             $($(#[doc = $help])+ pub $field: $type,)+
         }
 
         impl Limits {
             /// Values of the settings that have no record in the state. All replicas need the same
             /// defaults, to compute the same state.
-            pub const DEFAULT: Limits =
-                Limits { level: FeatureLevel::FIRST, quotas: Quotas::all(Quota::NONE), $($field: $default,)+ };
+            pub const DEFAULT: Limits = Limits {
+                level: FeatureLevel::FIRST,
+                quotas: Quotas::all(Quota::NONE),
+                local_databases: 0,
+                $($field: $default,)+
+            };
             /// The maximum of each setting.
-            pub const LARGEST: Limits =
-                Limits { level: FeatureLevel(u32::MAX), quotas: Quotas::all(Quota::LARGEST), $($field: $max,)+ };
+            pub const LARGEST: Limits = Limits {
+                level: FeatureLevel(u32::MAX),
+                quotas: Quotas::all(Quota::LARGEST),
+                local_databases: u16::MAX,
+                $($field: $max,)+
+            };
 
             /// The value of a setting, in its [unit](Setting::unit).
             pub fn get(&self, setting: Setting) -> u64 {
                 match setting.name {
                     $($name => self.$field.into(),)+
-                    _ => self.quota_value(setting),
+                    _ => self.database_value(setting),
                 }
             }
 
@@ -55,7 +68,7 @@ macro_rules! settings {
             pub fn with_value(mut self, setting: Setting, value: u64) -> Option<Limits> {
                 match setting.name {
                     $($name => self.$field = <$type>::try_from(value).ok()?,)+
-                    _ => self.set_quota_value(setting, value)?,
+                    _ => self.set_database_value(setting, value)?,
                 }
                 setting.range().contains(&value).then_some(self)
             }
@@ -63,7 +76,7 @@ macro_rules! settings {
 
         impl Setting {
             /// All settings, in the order of the table.
-            pub const ALL: [Setting; [$($name),+].len() + 2 * Database::COUNT as usize] = [$(Setting {
+            pub const ALL: [Setting; [$($name),+].len() + 3 * Database::COUNT as usize] = [$(Setting {
                 name: $name,
                 unit: Unit::$unit,
                 min: $min,
@@ -73,6 +86,7 @@ macro_rules! settings {
             },)+ $(
                 Setting { name: concat!("db", $database, "-bytes-max"), database: Some($database), ..BYTES_MAX },
                 Setting { name: concat!("db", $database, "-eviction"), database: Some($database), ..EVICTION },
+                Setting { name: concat!("db", $database, "-reads"), database: Some($database), ..READS },
             )+];
         }
     };
@@ -115,7 +129,7 @@ settings! {
     /// Bytes per second that each server reads to compare its data with the other servers, and
     /// again to verify its files' checksums. 0 turns both checks off, and ignores a mismatch.
     check_rate: u64 = "consistency-check-rate", Bytes, 4 << 20, 0, 1 << 30, 2;
-    // Each database also has the two settings below.
+    // Each database also has the three settings below.
     databases: 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15
 }
 
@@ -133,6 +147,15 @@ const EVICTION: Setting = Setting {
     unit: Unit::Eviction,
     help: "How the database stays within its size limit. `noeviction` refuses writes that would grow it, \
            `allkeys` evicts any key, and `volatile` evicts only keys that have a TTL.",
+    ..BYTES_MAX
+};
+
+const READS: Setting = Setting {
+    unit: Unit::Reads,
+    since: FeatureLevel::SEARCH,
+    help: "Whether a quorum confirms each read. With `local`, a server answers a proxy's plain reads on its \
+           own, so they can miss about a second of writes from outside that proxy. Use it for caches, \
+           never for locks or sessions.",
     ..BYTES_MAX
 };
 
@@ -162,6 +185,8 @@ pub enum Unit {
     Events,
     /// The number of an [`EvictionPolicy`], shown as its name.
     Eviction,
+    /// 0 or 1, displayed as `linearizable` or `local`.
+    Reads,
 }
 
 /// The value of `cluster-mode`.
@@ -177,6 +202,9 @@ pub enum ClusterMode {
 
 /// The words for the values of a [`Unit::Mode`].
 const MODES: [&str; 3] = ["no", "yes", "strict"];
+
+/// The words for the values of a [`Unit::Reads`].
+const READ_MODES: [&str; 2] = ["linearizable", "local"];
 
 impl From<ClusterMode> for u64 {
     fn from(mode: ClusterMode) -> u64 {
@@ -267,7 +295,7 @@ impl Setting {
     /// Formats a value for `CONFIG`: as a plain number, as a word, or as letters.
     pub fn to_config(self, value: u64) -> String {
         match self.unit {
-            Unit::Mode | Unit::Eviction => self.format(value),
+            Unit::Mode | Unit::Eviction | Unit::Reads => self.format(value),
             Unit::Events => EventFlags(value as u16).to_config(),
             _ => value.to_string(),
         }
@@ -276,9 +304,8 @@ impl Setting {
     /// Parses a value for `CONFIG SET`, without checking the range.
     pub fn parse_config(self, text: &str) -> Option<u64> {
         match self.unit {
-            Unit::Mode => {
-                (0..).zip(MODES).find(|(_, word)| word.eq_ignore_ascii_case(text)).map(|(value, _)| value)
-            }
+            Unit::Mode => parse_word(&MODES, text),
+            Unit::Reads => parse_word(&READ_MODES, text),
             Unit::Eviction => EvictionPolicy::ALL
                 .into_iter()
                 .find(|policy| policy.name().eq_ignore_ascii_case(text))
@@ -295,7 +322,8 @@ impl Setting {
             Unit::Mode if value < 3 => return MODES[value as usize].to_string(),
             Unit::Events if self.range().contains(&value) => return EventFlags(value as u16).letters(),
             Unit::Eviction if value < 3 => return EvictionPolicy::ALL[value as usize].name().to_string(),
-            Unit::Count | Unit::Mode | Unit::Events | Unit::Eviction => &[],
+            Unit::Reads if value < 2 => return READ_MODES[value as usize].to_string(),
+            Unit::Count | Unit::Mode | Unit::Events | Unit::Eviction | Unit::Reads => &[],
             Unit::Bytes => &[("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)],
             Unit::Milliseconds => {
                 &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)]
@@ -304,6 +332,10 @@ impl Setting {
         let unit = units.iter().find(|(_, factor)| value > 0 && value.is_multiple_of(*factor));
         unit.map_or(value.to_string(), |(name, factor)| format!("{}{name}", value / factor))
     }
+}
+
+fn parse_word(words: &[&str], text: &str) -> Option<u64> {
+    words.iter().position(|word| word.eq_ignore_ascii_case(text)).map(|value| value as u64)
 }
 
 fn parse_number(text: &str) -> Option<u64> {
@@ -350,16 +382,22 @@ impl Limits {
         self.with_value(setting, value).filter(|_| value.to_string().as_bytes() == text)
     }
 
-    fn quota_value(&self, setting: Setting) -> u64 {
-        let quota = self.quotas.of(setting.database().expect("all other settings have a field"));
-        if setting.unit == Unit::Eviction { quota.policy as u64 } else { quota.bytes_max }
+    fn database_value(&self, setting: Setting) -> u64 {
+        let database = setting.database().expect("all other settings have a field");
+        match setting.unit {
+            Unit::Reads => self.has_local_reads(database).into(),
+            Unit::Eviction => self.quotas.of(database).policy as u64,
+            _ => self.quotas.of(database).bytes_max,
+        }
     }
 
-    fn set_quota_value(&mut self, setting: Setting, value: u64) -> Option<()> {
+    fn set_database_value(&mut self, setting: Setting, value: u64) -> Option<()> {
         let database = setting.database()?;
         let mut quota = self.quotas.of(database);
         match setting.unit {
             Unit::Eviction => quota.policy = *EvictionPolicy::ALL.get(usize::try_from(value).ok()?)?,
+            Unit::Reads if value == 0 => self.local_databases &= !(1 << database.number()),
+            Unit::Reads => self.local_databases |= 1 << database.number(),
             _ => quota.bytes_max = value,
         }
         self.quotas.set(database, quota);
@@ -376,6 +414,11 @@ impl Limits {
             true => Ok(()),
             false => Err(LimitExceeded::Level { name, since, level: self.level }),
         }
+    }
+
+    /// Whether a database's `dbN-reads` is `local`.
+    pub fn has_local_reads(&self, database: Database) -> bool {
+        self.local_databases & (1 << database.number()) != 0
     }
 
     /// The value of `notify-keyspace-events`.
@@ -410,69 +453,3 @@ impl Limits {
 /// Maximum number of arguments of a command. In a `BATCH`, the arguments of all commands count, and
 /// each command counts as one more.
 pub const COMMAND_PARTS_MAX: usize = 524_288;
-
-/// A limit violation detected before the command is proposed, so the command was not executed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum LimitExceeded {
-    /// The command or setting requires a higher feature level.
-    #[error(
-        "{name} needs feature level {since}, but the cluster is at level {level}: upgrade the binary on all servers, \
-         then run `pontoon upgrade`"
-    )]
-    Level {
-        /// The name of the command or setting.
-        name: &'static str,
-        /// The level that introduced it.
-        since: FeatureLevel,
-        /// The cluster's current level.
-        level: FeatureLevel,
-    },
-    /// A key is longer than `key-bytes-max`.
-    #[error("a key of {bytes} bytes is longer than key-bytes-max ({max})")]
-    Key {
-        /// The key's length.
-        bytes: usize,
-        /// The limit in bytes.
-        max: u32,
-    },
-    /// A value is longer than `value-bytes-max`.
-    #[error("a value of {bytes} bytes is longer than value-bytes-max ({max})")]
-    Value {
-        /// The value's length.
-        bytes: usize,
-        /// The limit in bytes.
-        max: u32,
-    },
-    /// The request as a whole is too large.
-    #[error(
-        "the request counts as {bytes} bytes (its arguments, plus 128 per command in a transaction), but the limit \
-         is 2 MiB + twice value-bytes-max ({max}); split it, raise value-bytes-max, or move a large key with \
-         `pontoon import`"
-    )]
-    Command {
-        /// The request's size.
-        bytes: u64,
-        /// The limit, [`Limits::command_bytes_max`].
-        max: u64,
-    },
-    /// The request exceeds [`COMMAND_PARTS_MAX`].
-    #[error(
-        "the request has {count} arguments and commands, but the limit is {max}; split it",
-        max = COMMAND_PARTS_MAX
-    )]
-    Parts {
-        /// The number of arguments and commands in the request.
-        count: usize,
-    },
-}
-
-impl LimitExceeded {
-    /// The limit that has refused the request, if raising it would help.
-    pub fn limit(self) -> Option<Limit> {
-        match self {
-            LimitExceeded::Key { .. } => Some(Limit::KeyBytes),
-            LimitExceeded::Value { .. } | LimitExceeded::Command { .. } => Some(Limit::ValueBytes),
-            LimitExceeded::Level { .. } | LimitExceeded::Parts { .. } => None,
-        }
-    }
-}

@@ -348,6 +348,16 @@ impl Lane {
                 Progress::Tried(_) | Progress::New => None,
             };
             env.router.counts.retried_writes += u64::from(request.may_be_recorded() && request.kind.writes());
+            let local_reads = &env.router.shard(self.shard).local_reads;
+            request.confirms = None;
+            // A numbered read may be answered with the recorded reply to an earlier attempt.
+            if local_reads.is_enabled(client.context.database)
+                && request.kind.only_reads()
+                && request.seq.is_none()
+            {
+                envelope.is_local = self.link.member().is_some_and(|server| local_reads.allows(server));
+                request.confirms = (!envelope.is_local).then(|| local_reads.position());
+            }
             let out = &mut self.link.to_server;
             if !env.router.is_unsharded()
                 && let Some(words) = client.with_script(&request.words, self.shard, env.router)

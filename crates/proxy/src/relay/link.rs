@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::machine::Endpoint;
-use pontoon_connection::protocol::{ANONYMOUS, Cause, Notice, PROXY, VERSION};
+use pontoon_connection::protocol::{Cause, Greeting, Notice, PROXY, VERSION};
+use pontoon_kv::NodeId;
 use pontoon_resp::{cluster::ShardId, encode_request};
 
 pub(super) use self::state::{Deferred, State};
@@ -65,6 +66,10 @@ impl Link {
     /// Whether the server has said that the link needs a login.
     pub(super) fn is_anonymous(&self) -> bool {
         self.state.stream().is_some_and(|stream| stream.is_anonymous)
+    }
+
+    pub(super) fn member(&self) -> Option<NodeId> {
+        self.state.stream()?.member
     }
 
     pub(super) fn has_id(&self, id: u64) -> bool {
@@ -126,7 +131,7 @@ impl Link {
     #[inline]
     pub(super) fn receive(&mut self, env: &mut Env) -> Option<Received> {
         let stream = self.state.stream_mut()?;
-        Some(match stream.frames.parse(&mut self.from_server).transpose()? {
+        let received = match stream.frames.parse(&mut self.from_server).transpose()? {
             Ok(frame) if stream.ignored > 0 && is_answer(&frame) => {
                 stream.ignored -= 1;
                 Received::Accepted
@@ -137,7 +142,12 @@ impl Link {
                 self.on_lost(&error.to_string(), env);
                 Received::Broken
             }
-        })
+        };
+        // The position reports of an idle subscriber reveal nothing.
+        if !matches!(&received, Received::Notice(Notice::Messages(_, messages)) if messages.is_empty()) {
+            env.router.shard_mut(self.shard).local_reads.on_frame(self.member());
+        }
+        Some(received)
     }
 
     fn interpret(&mut self, frame: Bytes, env: &mut Env) -> Received {
@@ -160,7 +170,9 @@ impl Link {
             (None, Some(_)) => Received::Unrestorable,
             (None, None) => {
                 if is_opening && let Some(stream) = self.state.stream_mut() {
-                    stream.is_anonymous = frame[1..].starts_with(ANONYMOUS.as_bytes());
+                    let greeting = Greeting::parse(&frame);
+                    stream.is_anonymous = greeting.is_anonymous;
+                    stream.member = greeting.member;
                     env.router.logins.are_required = stream.is_anonymous;
                     self.report(Ok(()), env);
                 }

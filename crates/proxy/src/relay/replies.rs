@@ -11,6 +11,7 @@ use pontoon_resp::cluster::{Moved, Slot};
 use super::{
     Env,
     client::{Client, UNKNOWN},
+    context::QUEUED,
     lane::{Cursor, Lane},
     link::{Deferred, Received, State},
     multi_shard::wanted_messages,
@@ -60,7 +61,16 @@ impl Lane {
             _ if frame[0] == b'>' => client.buffers.to_client.extend_from_slice(&frame),
             // No blocking command replies with an integer. So the cancelled one has taken no data.
             Some(first) if first.is_cancelled() && frame[0] == b':' => self.restart_first(),
-            Some(_) => self.finish(&[frame], client, env),
+            Some(first) => {
+                // A server refuses or queues a read without asking a quorum.
+                if let Some(sent_at) = first.confirms
+                    && frame[0] != b'-'
+                    && frame != QUEUED
+                {
+                    env.router.shard_mut(self.shard).local_reads.on_linearizable_read(sent_at);
+                }
+                self.finish(&[frame], client, env);
+            }
             None => self.drop_link(client, env.now, InFlight::MayHaveRun),
         }
     }

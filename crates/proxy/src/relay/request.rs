@@ -13,6 +13,7 @@ use super::{
     context::Transaction,
     place::{Scope, is_word},
 };
+use crate::local_reads::Position;
 
 /// Memory of a word in addition to its bytes.
 const WORD_OVERHEAD_BYTES: usize = 48;
@@ -37,6 +38,9 @@ pub(super) struct PendingRequest {
     /// The request's number in the relay's session of that shard.
     pub(super) seq: Option<Seq>,
     pub(super) progress: Progress,
+    /// Set if the latest attempt is a linearizable read that can show that its server has reached
+    /// this position.
+    pub(super) confirms: Option<Position>,
     /// The open transaction that this request continues, carried here while it moves between lanes.
     pub(super) transaction: Option<Box<Transaction>>,
 }
@@ -116,6 +120,11 @@ impl Kind {
         }
     }
 
+    /// Whether the request is a data command that neither writes nor waits.
+    pub(super) fn only_reads(self) -> bool {
+        matches!(self, Kind::Read | Kind::QuickRead | Kind::TrialRead)
+    }
+
     /// Whether the request needs a number, because it may change data.
     pub(super) fn writes(self) -> bool {
         matches!(self, Kind::Write | Kind::Pop { .. } | Kind::Exec { .. } | Kind::Unknown)
@@ -147,6 +156,7 @@ impl PendingRequest {
             shard: ShardId::default(),
             seq: None,
             progress: Progress::New,
+            confirms: None,
             transaction: None,
         }
     }

@@ -33,6 +33,7 @@ use self::{choice::Choice, ejection::Ejections, probe::Probe};
 use super::Counts;
 use crate::{
     barriers::Barriers,
+    local_reads::LocalReads,
     sessions::{Call, Sessions},
     timing::{
         DOUBT_AFTER, HEARTBEAT_INTERVAL, LONG_WRITE_TTL, SHARD_STALLED_AFTER, SILENCE_MAX, STANDBY_INTERVAL,
@@ -67,6 +68,7 @@ pub(crate) struct Shard {
     cache_lease: Duration,
     pub(crate) sessions: Sessions,
     pub(crate) barriers: Barriers,
+    pub(crate) local_reads: LocalReads,
     /// The requeues that the router must take to the shards of these slots.
     pub(super) moved_requeues: Vec<(Slot, SessionId, Seq)>,
     /// The shard's `session-window`: the maximum number of a relay's unanswered writes.
@@ -118,6 +120,7 @@ impl Shard {
             cache_lease: request_timeout.unwrap_or(Duration::MAX).clamp(CACHE_LEASE.0, CACHE_LEASE.1),
             sessions: Sessions::default(),
             barriers: Barriers::default(),
+            local_reads: LocalReads::default(),
             moved_requeues: Vec::new(),
             window: 1,
             session_refusal: None,
@@ -209,6 +212,8 @@ impl Shard {
     pub(super) fn shrink(&mut self, last: Slot) {
         if self.slots.first <= last && last < self.slots.last {
             self.slots.last = last;
+            // A server that hasn't applied the split would still serve the keys that have moved.
+            self.local_reads.on_change();
             self.wakes_all = true;
         }
     }
@@ -326,6 +331,10 @@ impl Shard {
             self.shrink(last);
             self.sweep_period = SWEEP_PERIOD_MAX.min(Duration::from_millis(ttl_ms.cast_unsigned()) / 3);
             self.window = window.cast_unsigned();
+            self.local_reads.set_databases(match limits[3..] {
+                [.., Reply::Integer(databases)] => databases as u16,
+                _ => 0,
+            });
         } else {
             probe.on_refused(reply, now);
         }
@@ -339,6 +348,12 @@ impl Shard {
     }
 
     fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration, counts: &mut Counts) {
+        if let Call::Requeue(session, _) | Call::Close(session) = call
+            && self.barriers.is_fencing(session)
+        {
+            // The connections behind the barrier must see the abandoned write, if it was executed.
+            self.local_reads.on_change();
+        }
         match (call, Verdict::of(reply)) {
             (Call::Open, Verdict::Result(Reply::Bytes(id)))
                 if let Some(id) = pontoon_resp::parse_integer(&id) =>

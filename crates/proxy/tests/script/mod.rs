@@ -89,6 +89,8 @@ pub struct Script {
     pub session_error: Option<&'static str>,
     /// Whether the servers tell the router of a split.
     pub has_split: bool,
+    /// The bit mask of the databases that have local reads.
+    pub local_databases: Option<i64>,
     /// The error with which the servers refuse to send their map.
     pub map_error: Option<&'static str>,
     /// The relay of each client, and the ids of its links so far.
@@ -135,6 +137,7 @@ impl Script {
             close_error: None,
             session_error: None,
             has_split: false,
+            local_databases: None,
             map_error: None,
             relays: BTreeMap::new(),
             stalled: BTreeSet::new(),
@@ -402,7 +405,8 @@ impl Script {
                     self.requeue_replies.pop_front().unwrap_or(Reply::Integer(1))
                 }
                 WireRequest::Plain(_) => {
-                    Reply::Array([300_000, 256, slots.last.number().into()].map(Reply::Integer).into())
+                    let numbers = [300_000, 256, slots.last.number().into()].into_iter();
+                    Reply::Array(numbers.chain(self.local_databases).map(Reply::Integer).collect())
                 }
                 request => {
                     self.renewals += u64::from(matches!(request, WireRequest::KeepAlive { .. }));

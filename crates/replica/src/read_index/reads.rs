@@ -35,6 +35,9 @@ const ROUND_TIMEOUT_TICKS: RangeInclusive<u64> = 12..=48;
 /// there are more, the leader drops them, and their senders ask again.
 const REQUESTS_MAX: usize = 256;
 
+/// How long after the start of a round its read index is good enough for local reads.
+const STALENESS_US_MAX: u64 = 1_000_000;
+
 pub(crate) struct ReadIndexRequest {
     pub(crate) from: NodeId,
     /// The name that the asking member has given to its own round.
@@ -66,6 +69,10 @@ pub(crate) struct Reads {
     round_us: u64,
     uptime_us: u64,
     confirmed: BTreeMap<Index, Vec<Read>>,
+    /// The start and the read index of the newest answered round.
+    newest: Option<(u64, Index)>,
+    /// Number of reads that have reused `newest` instead of waiting for a round.
+    local_reads: u64,
     /// Deadlines of the reads that the driver executes.
     executing: BTreeMap<Ticket, u64>,
     /// Number of reads in `waiting`, `rounds` and `confirmed`.
@@ -86,6 +93,24 @@ impl Reads {
     pub(crate) fn push_at(&mut self, index: Index, read: Read) {
         self.len += 1;
         self.confirmed.entry(index).or_default().push(read);
+    }
+
+    /// Adds a read that reuses the newest read index, or waits for a round if that is too old.
+    ///
+    /// The read also waits for `committed`, because an earlier read or a published message may have
+    /// revealed an entry that the state machine hasn't reported as applied yet.
+    pub(crate) fn push_recent(&mut self, committed: Index, read: Read) {
+        match self.newest {
+            Some((asked_us, index)) if self.uptime_us < asked_us + STALENESS_US_MAX => {
+                self.local_reads += 1;
+                self.push_at(index.max(committed), read);
+            }
+            _ => self.push(read.ticket, read.command, read.deadline),
+        }
+    }
+
+    pub(crate) fn local_reads(&self) -> u64 {
+        self.local_reads
     }
 
     pub(crate) fn push_request(&mut self, request: ReadIndexRequest) {
@@ -136,6 +161,7 @@ impl Reads {
         let round = self.rounds.remove(at).expect("the round was found there");
         self.round_timeout_ticks = 2 * (now - round.asked_at);
         self.round_us = self.uptime_us.saturating_sub(round.asked_us);
+        self.newest = self.newest.max(Some((round.asked_us, index)));
         if !round.reads.is_empty() {
             append(self.confirmed.entry(index).or_default(), round.reads);
         }
@@ -196,6 +222,7 @@ impl Reads {
     /// member has moved to another log.
     pub(crate) fn start_over(&mut self) {
         self.ask_again(u64::MAX);
+        self.newest = None;
         self.waiting.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
     }
 
@@ -211,8 +238,7 @@ impl Reads {
         if !planted(Mutant::WaitersLeak) {
             self.len -= answers.len() - before;
         }
-        let ends = |deadline| why.ends(deadline) && !planted(Mutant::HangingReadWaits);
-        let ended = self.executing.extract_if(.., |_, deadline| ends(*deadline));
+        let ended = self.executing.extract_if(.., |_, deadline| why.ends(*deadline));
         answers.extend(ended.map(|(ticket, _)| (ticket, why.not_executed())));
     }
 }
@@ -247,6 +273,30 @@ mod tests {
         assert_eq!(names, [b"asked before"], "a round proves nothing for later requests");
         assert_eq!(reads.take_ready(Index(7)).len(), 1);
         assert!(reads.wants_round(), "the other request waits for the next round");
+    }
+
+    #[test]
+    fn local_reads_reuse_a_read_index_for_a_second() {
+        let recent = |reads: &mut Reads, committed| {
+            reads.push_recent(
+                Index(committed),
+                Read { ticket: Ticket(1), command: Command::get("k"), deadline: 100 },
+            );
+        };
+        let mut reads = Reads::default();
+        recent(&mut reads, 5);
+        assert!(reads.wants_round(), "a restarted server may be behind its earlier replies");
+        reads.start_round("round".into(), 0);
+        reads.on_clock(999_999);
+        reads.on_confirmed(b"round", Index(7), 0);
+        recent(&mut reads, 5);
+        recent(&mut reads, 8);
+        assert!(!reads.wants_round());
+        assert_eq!([6, 7, 8].map(|applied| reads.take_ready(Index(applied)).len()), [0, 2, 1]);
+        reads.on_clock(1_000_000);
+        recent(&mut reads, 8);
+        assert!(reads.wants_round(), "the second counts from the start of the round");
+        assert_eq!(reads.local_reads(), 2);
     }
 
     #[test]

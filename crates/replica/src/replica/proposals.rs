@@ -74,6 +74,10 @@ impl Replica {
                 return self.read_index.reads.push_at(committed, Read { ticket, command, deadline });
             }
             Request::LocalRead(command) => return self.read_index.reads.push(ticket, command, deadline),
+            Request::RecentRead(command) => {
+                let committed = Index(self.raft.raft.raft_log.committed);
+                return self.read_index.reads.push_recent(committed, Read { ticket, command, deadline });
+            }
             Request::Plain(command) | Request::LoggedRead(command) => {
                 return self.requests.push_command(ticket, None, Guard::None, command, bytes, deadline);
             }

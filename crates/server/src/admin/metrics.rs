@@ -132,6 +132,11 @@ fn add_cluster(exposition: &mut Exposition, service: &Service, status: &ServerSt
         "Leader changes seen by this server.",
         metrics.leader_changes.get(),
     );
+    exposition.counter(
+        "pontoon_local_reads_total",
+        "Reads that this server served without a quorum, because of dbN-reads.",
+        replica.local_reads,
+    );
     let learners = replica.membership.learners.len() + replica.membership.learners_next.len();
     let members = [("voter", replica.membership.voters.len()), ("learner", learners)];
     let members = members.map(|(role, count)| (label("role", role), count));

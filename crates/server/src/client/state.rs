@@ -239,6 +239,10 @@ impl ConnectionState {
         self.unconfirmed.as_ref().is_some_and(|login| login.password.is_some())
     }
 
+    pub(crate) fn is_login_confirmed(&self) -> bool {
+        self.unconfirmed.is_none()
+    }
+
     pub(crate) fn confirm_login(&mut self) {
         self.unconfirmed = None;
     }

@@ -18,6 +18,7 @@ use super::{
     label,
     metadata::ADMINISTRATOR,
     network::Delivery,
+    proxy::OTHER_HOST,
     proxy::describe,
     queues::Worker,
     swarm::SwarmClient,
@@ -295,6 +296,9 @@ impl World {
         trace!(self, "n{} answers c{client}: {answer:?}", label(server));
         if client == ADMINISTRATOR {
             return self.on_administrator_answer(server, attempt, &answer);
+        }
+        if client == OTHER_HOST {
+            return self.on_other_host_answer(attempt, &answer);
         }
         if client == CACHE_CLIENT {
             return self.on_cache_client_answer(attempt, &answer);

@@ -22,7 +22,7 @@ use pontoon_connection::{
     blocking::wait_for_data,
     notify::{BlockedClients, Subscription, Topic},
     protocol::{Control, Envelope, Status},
-    proxy::{Proxied, check_cluster, check_shard, ping, read_nothing, requeue},
+    proxy::{Proxied, check_cluster, check_shard, ping, read_locally, read_nothing, requeue},
     pubsub,
     tracking::{Options, Tracking},
     transaction::Transaction,
@@ -40,7 +40,7 @@ use super::{ProcessEvent, World, label, proxy::describe};
 use crate::{
     client::Attempt,
     cluster::{ClientId, Server},
-    command::parse,
+    command::{parse, parse_in},
     trace::trace,
 };
 
@@ -101,6 +101,8 @@ pub(super) struct State {
     subscription: Subscription,
     node: pontoon_kv::NodeId,
     protocol: Protocol,
+    /// The database of the ordinary commands on a link.
+    database: Database,
     tracking: Tracking,
     blocked: Arc<BlockedClients>,
     proxy: Option<Proxied>,
@@ -162,6 +164,9 @@ impl State {
         let waited_ms = envelope.age.unwrap_or_default().as_millis() as u64;
         let action = if words.is_empty() { read_nothing() } else { self.command(&words, waited_ms, limits) };
         match &mut self.proxy {
+            Some(_) if envelope.is_local => {
+                read_locally(action, &self.topology.members.limits, &self.transaction, &self.tracking)
+            }
             Some(proxy) => proxy.with_id(envelope, user, action),
             None => action,
         }
@@ -191,14 +196,19 @@ impl State {
             Control::Watch(database, revision, key) => {
                 drop(self.transaction.watch_since(database, &key, revision))
             }
-            Control::Ping { is_padded, .. } => return ping(limits, slots, is_padded),
+            Control::Ping { is_padded, .. } => {
+                let local_databases = self.topology.members.limits.local_databases;
+                return ping(&Limits { local_databases, ..*limits }, slots, is_padded);
+            }
             Control::Renew(position, names) => {
                 return pubsub::renew(position, names, |own, _, _| Ok(&mut own.subscription));
             }
             Control::State if self.subscription.is_empty() => {
                 let proxy = self.proxy.as_mut().expect("the proxy has begun");
                 let hello = (self.protocol == Protocol::Resp3).then(|| vec!["HELLO".into(), "3".into()]);
-                let requests = hello.into_iter().collect();
+                let select = (self.database != Database::FIRST)
+                    .then(|| vec!["SELECT".into(), self.database.to_string().into()]);
+                let requests = hello.into_iter().chain(select).collect();
                 let state =
                     proxy.state(requests, self.protocol, &self.tracking, &mut self.transaction, None, slots);
                 return Action::Notices(vec![state]);
@@ -240,6 +250,12 @@ impl State {
                 self.protocol = Protocol::Resp3;
                 Action::Reply(Reply::Ok)
             }
+            (b"SELECT", _) => {
+                let number = parse_integer(&words[1]).expect("a database is a number");
+                self.database = Database::new(number as u8).expect("the database exists");
+                Action::Reply(Reply::Ok)
+            }
+            (b"CLIENT", _) if words[1] == "ID" => Action::Reply(Reply::Integer(0)),
             (b"CLIENT", _) => {
                 let [is_broadcast, skips_own_writes] =
                     ["BCAST", "NOLOOP"].map(|flag| words.contains(&flag.into()));
@@ -268,7 +284,7 @@ impl State {
                 Action::Task(wait_for_data(call, self.node, self.blocked.clone(), |_, _| None))
             }
             (_, None) if self.proxy.is_some() => {
-                Action::Request(Request::Plain(parse(words).through_proxy()))
+                Action::Request(Request::Plain(parse_in(self.database, words).through_proxy()))
             }
             (_, None) => Action::Request(Request::Plain(parse(words))),
         }
@@ -299,6 +315,7 @@ impl World {
         notifier.trackers.set_limits([0, 2, 0][server % 3], usize::MAX);
         let state = State {
             protocol: Protocol::Resp2,
+            database: Database::FIRST,
             tracking: Tracking::new(notifier.trackers.clone(), Arc::default()),
             transaction: Transaction::default(),
             subscription: Subscription::new(notifier.subscribers.clone()),

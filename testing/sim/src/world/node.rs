@@ -428,7 +428,12 @@ impl World {
         let outputs = process.replica.outputs();
         process.drop_refused(offered, &outputs);
         let status = process.replica.status();
-        if process.replica.outage() != outage {
+        let has_changed_service = process.replica.outage() != outage;
+        if status.local_reads > before.local_reads {
+            let name = if self.shards() > 1 { "local reads after a split" } else { "local reads" };
+            self.counts.add(name, status.local_reads - before.local_reads);
+        }
+        if has_changed_service {
             self.report_outage(server);
         }
         if (before.role, before.term, before.leader) != (status.role, status.term, status.leader) {

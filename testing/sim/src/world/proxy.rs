@@ -34,6 +34,7 @@ use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_req
 
 pub(super) use self::addresses::describe;
 pub(super) use self::transports::Transports;
+pub(super) use self::visitors::OTHER_HOST;
 pub use self::{addresses::AddressFault, retrying_clients::Library, timed_clients::TimedLoad};
 use self::{
     addresses::Listener,
@@ -106,6 +107,8 @@ pub(crate) enum ProxyEvent {
     /// A visitor connects.
     Arrival(visitors::Kind),
     Visitor(usize, visitors::Step),
+    /// A host that doesn't use the proxy changes a cache.
+    OtherHost,
     Restart(RestartEvent),
     /// An address gets a random fault.
     Fault,
@@ -239,6 +242,7 @@ impl World {
             ProxyEvent::Retrying(id) => self.step_retrying_client(id),
             ProxyEvent::Arrival(kind) => self.on_arrival(kind),
             ProxyEvent::Visitor(id, step) => self.step_visitor(id, step),
+            ProxyEvent::OtherHost => self.step_other_host(),
             ProxyEvent::Restart(event) => self.on_restart_event(event),
             ProxyEvent::Fault => self.inject_address_fault(),
             ProxyEvent::Advance(application) => self.advance_relay(application),

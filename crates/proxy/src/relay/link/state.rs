@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use pontoon_clerk::machine::Endpoint;
 use pontoon_connection::protocol::Position;
+use pontoon_kv::NodeId;
 use pontoon_resp::FrameParser;
 
 use crate::{
@@ -52,6 +53,8 @@ pub(in crate::relay) struct Stream {
     pub(in crate::relay) is_restored: bool,
     /// Whether the link needed a login when it was opened.
     pub(in crate::relay) is_anonymous: bool,
+    /// The server that has accepted the link, if it has named itself.
+    pub(in crate::relay) member: Option<NodeId>,
     /// Number of answers to skip, because their requests have been sent again.
     pub(in crate::relay) ignored: usize,
     /// The link won't switch to a better route before this time.
@@ -146,6 +149,7 @@ impl State {
             failures: self.failures(),
             is_restored: false,
             is_anonymous: false,
+            member: None,
             ignored: 0,
             stays_until: now,
             replies: route.links.clone(),

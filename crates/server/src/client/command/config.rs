@@ -98,6 +98,7 @@ fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<C
             Unit::Milliseconds => format!("a number of milliseconds from {min} to {max}"),
             Unit::Mode => "no, yes or strict".to_string(),
             Unit::Eviction => "noeviction, allkeys or volatile".to_string(),
+            Unit::Reads => "linearizable or local".to_string(),
             Unit::Events => EventFlags::VALID.to_string(),
         };
         let number = number.ok_or_else(|| failed(setting.name(), &format!("it must be {valid}")))?;

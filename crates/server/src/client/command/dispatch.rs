@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_connection::{
     Progress, Task, copies,
     protocol::{Control, Envelope},
-    proxy::read_nothing,
+    proxy::{read_locally, read_nothing},
 };
 use pontoon_kv::{
     Change, Command,
@@ -55,6 +55,11 @@ pub(crate) fn interpret(
         },
         None => action.and_then(|action| redirect(action, service)),
     };
+    // Only a linearizable request can show that the client's password hadn't been revoked.
+    if envelope.is_local && state.is_login_confirmed() {
+        action =
+            action.map(|action| read_locally(action, &service.limits(), &state.transaction, &state.tracking));
+    }
     if let Ok(action) = &mut action
         && action.request().is_some_and(Request::changes_metadata)
     {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pontoon_connection::{
     Progress, Task,
-    protocol::{ANONYMOUS, Control, Notice},
+    protocol::{Control, Greeting, Notice},
     proxy::{Proxied, check_cluster, check_shard, other_version, ping, requeue},
     pubsub::renew,
     transaction::Transaction,
@@ -30,7 +30,8 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             check_shard(shard, state.service.core.members().slots).map_err(Reject::Other)?;
             state.proxy.get_or_insert_with(|| Box::new(Proxied::new(grant)));
             state.client.set_id(client);
-            Action::Reply(if state.is_authenticated() { Reply::Ok } else { Reply::Status(ANONYMOUS.into()) })
+            let member = Some(state.service.settings.node);
+            Action::Reply(Greeting { is_anonymous: !state.is_authenticated(), member }.into())
         }
         Control::Streams => {
             state.check_direct("connect to a server")?;

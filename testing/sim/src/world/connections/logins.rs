@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use pontoon_connection::{
     Action, Progress, Task,
-    protocol::{ANONYMOUS, Cause, Notice},
+    protocol::{Cause, Greeting, Notice},
     proxy::Proxied,
 };
 use pontoon_kv::{Grant, Principal};
@@ -23,11 +23,10 @@ impl State {
     /// router's `AUTH` is sent by its transport, which isn't simulated.
     pub(super) fn begin_link(&mut self, grant: Grant) -> Reply {
         self.proxy = Some(Proxied::new(grant));
-        if !self.links_need_login {
-            return Reply::Ok;
+        if self.links_need_login {
+            self.user = None;
         }
-        self.user = None;
-        Reply::Status(ANONYMOUS.into())
+        Greeting { is_anonymous: self.links_need_login, member: Some(self.node) }.into()
     }
 
     /// Executes `AUTH user password`.

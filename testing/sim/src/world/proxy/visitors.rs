@@ -1,6 +1,7 @@
-//! Visitors: clients that connect to the proxy, send one pipeline, and leave.
+//! Visitors: clients that connect to the proxy, send a few pipelines at most, and leave.
 
 mod bystanders;
+mod cache_users;
 mod impatient_workers;
 mod misbehaving;
 
@@ -10,7 +11,13 @@ use bytes::BytesMut;
 use pontoon_proxy::Relay;
 use pontoon_resp::{ReplyParser, encode_request};
 
-use self::{bystanders::Bystander, impatient_workers::ImpatientWorker, misbehaving::Misbehaving};
+pub(in crate::world) use self::cache_users::OTHER_HOST;
+use self::{
+    bystanders::Bystander,
+    cache_users::{CacheUser, Counters},
+    impatient_workers::ImpatientWorker,
+    misbehaving::Misbehaving,
+};
 use super::{Event, Proxy, ProxyEvent, World, random_runs::ISOLATION, sockets::Socket};
 use crate::{
     check::{Violation, ensure},
@@ -29,17 +36,21 @@ const CONNECTED_MAX: usize = 16;
 pub(super) struct Visitors {
     connected: BTreeMap<usize, Visitor>,
     arrivals: usize,
+    counters: Counters,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     Bystander,
+    CacheUser,
     ImpatientWorker,
     Misbehaving,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
+    /// A cache user sends its next pipeline.
+    Send,
     StopReading,
     HalfClose,
     Close,
@@ -50,6 +61,7 @@ pub(crate) enum Step {
 #[derive(Debug)]
 enum Visitor {
     Bystander(Bystander),
+    CacheUser(CacheUser),
     ImpatientWorker(ImpatientWorker),
     Misbehaving(Misbehaving),
 }
@@ -73,6 +85,7 @@ impl World {
         }
         let visitor = match kind {
             Kind::Bystander => Visitor::Bystander(self.connect_bystander(id)),
+            Kind::CacheUser => Visitor::CacheUser(self.connect_cache_user(id)),
             Kind::ImpatientWorker => Visitor::ImpatientWorker(self.connect_impatient_worker(id)),
             Kind::Misbehaving => Visitor::Misbehaving(self.connect_misbehaving(id)),
         };
@@ -87,6 +100,7 @@ impl World {
         let stays = self.applications.are_stopped && !self.is_calm();
         match (self.proxy().visitors.connected.get_mut(&id), step) {
             (None, _) => return,
+            (_, Step::Send) => return self.send_as_cache_user(id),
             (_, Step::StopReading) => return self.stop_reading(id),
             (Some(visitor), Step::Deadline) => {
                 let details = format!("a{id} is still waiting: {visitor:?}");
@@ -114,6 +128,7 @@ impl World {
         while let Some(reply) = ReplyParser::default().parse(&mut replies).expect("replies are RESP") {
             match &mut visitor {
                 Visitor::Bystander(own) => self.on_bystander_reply(id, own, &reply),
+                Visitor::CacheUser(own) => self.on_cache_user_reply(id, own, &reply),
                 Visitor::ImpatientWorker(own) => self.on_impatient_reply(id, own, &reply),
                 Visitor::Misbehaving(own) => own.on_reply(id, &reply),
             }?;
@@ -121,6 +136,7 @@ impl World {
         match visitor {
             _ if !is_closed => drop(self.proxy().visitors.connected.insert(id, visitor)),
             Visitor::Bystander(own) if !own.is_served() => self.check_proxy_close(id)?,
+            Visitor::CacheUser(own) if !own.is_served() => self.check_proxy_close(id)?,
             _ => {}
         }
         Ok(())

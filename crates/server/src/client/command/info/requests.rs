@@ -11,7 +11,7 @@ use crate::{
 };
 
 pub(super) fn stats(service: &Service) -> Fields {
-    let Totals { requests, accepted, refused, expired_keys, evicted_keys, lookups } =
+    let Totals { requests, accepted, refused, expired_keys, evicted_keys, local_reads, lookups } =
         service.statistics.now(&service.core);
     let (tracked, rates) = (service.core.trackers().counts(), service.statistics.rates());
     let kibibytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
@@ -35,6 +35,7 @@ pub(super) fn stats(service: &Service) -> Fields {
         field("current_eviction_exceeded_time", 0),
         field("keyspace_hits", lookups.hits),
         field("keyspace_misses", lookups.misses),
+        field("local_reads", local_reads),
         field("pubsub_channels", names(Topic::Channel)),
         field("pubsub_patterns", names(Topic::Pattern)),
         field("pubsubshard_channels", names(Topic::ShardChannel)),
