@@ -1,4 +1,4 @@
-//! Compiles Lua 5.1.5, whose source is in the crate `lua-src`, with four changes:
+//! Compiles Lua 5.1.5, whose source is in the crate `lua-src`, with five changes:
 //!
 //! - Lua counts the steps of loops inside of single instructions. Their length can depend on a
 //!   script, such as in a comparison of two long strings, so a script could run for hours before it
@@ -6,6 +6,7 @@
 //! - `lua_next` and `lua_pcall` return all of their errors, instead of jumping over their caller.
 //! - Arithmetic gives the same NaN on all CPUs.
 //! - Every byte of a string goes into its hash, as in Redis since 7.0. Stock Lua samples 32 bytes.
+//! - Lua tells which of its blocks are constant, so that they needn't be restored for each call.
 //!
 //! `docs/design/lua.md` compares this with the changes that Redis has made to Lua.
 
@@ -41,6 +42,7 @@ int luai_refused (lua_State *L);
 #define luai_surcharge(n) { if (luai_strict) luai_work(n); }
 #define luai_overbudget(L) (luai_worked > 10000 && luai_strict && luai_refused(L))
 #define luai_findmode(s,c) (luai_strict ? memchr(s, c, strnlen(s, 64)) : strchr(s, c))
+extern __thread size_t luai_rewrites;
 ";
 
 /// Functions that are added to Lua. `src/engine/c.rs` documents those that Rust calls.
@@ -60,6 +62,35 @@ int luai_refused (lua_State *L) {
   return 0;
 }
 "#;
+
+/// Finds the constant blocks: strings, prototypes with their arrays, and Lua closures, which only
+/// `setfenv` could change. After a full collection, no object is black or dead, so neither a write
+/// barrier nor a string lookup recolors one. That leaves the places that count in `luai_rewrites`.
+const CONSTANTS: &str = "
+__thread size_t luai_rewrites = 0;
+size_t lua_rewrites (void) { return luai_rewrites; }
+void lua_constants (lua_State *L, void (*visit) (void *, const void *, size_t), void *data) {
+  global_State *g = G(L);
+  GCObject *o;
+  int i;
+  if (g->gcstate != GCSpause) return;
+  for (i = 0; i < g->strt.size; i++)
+    for (o = g->strt.hash[i]; o != NULL; o = o->gch.next) visit(data, o, sizestring(gco2ts(o)));
+  for (o = g->rootgc; o != NULL; o = o->gch.next) {
+    if (o->gch.tt == LUA_TFUNCTION && !o->cl.c.isC) visit(data, o, sizeLclosure(o->cl.l.nupvalues));
+    if (o->gch.tt == LUA_TPROTO) {
+      Proto *f = gco2p(o);
+      visit(data, f, sizeof *f);
+      visit(data, f->code, f->sizecode * sizeof *f->code);
+      visit(data, f->p, f->sizep * sizeof *f->p);
+      visit(data, f->k, f->sizek * sizeof *f->k);
+      visit(data, f->lineinfo, f->sizelineinfo * sizeof *f->lineinfo);
+      visit(data, f->locvars, f->sizelocvars * sizeof *f->locvars);
+      visit(data, f->upvalues, f->sizeupvalues * sizeof *f->upvalues);
+    }
+  }
+}
+";
 
 /// Sets the error of a protected call. The message for a failed error handler needs memory, and
 /// stock Lua allocates it when the call is no longer protected.
@@ -147,6 +178,10 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
     ("lvm.c", "case PCRC: {  /* it was a C function (`precall' called it) */", 1, "luai_countwork(L);"),
     ("lvm.c", "b = luaD_poscall(L, ra);", 1, "luai_countwork(L);"),
     ("lvm.c", "L->top = ra + n;\n        }", 1, "luai_work(b>>2); luai_countwork(L);"),
+    // Everything that marks, relinks or frees constant blocks.
+    ("lgc.c", "static l_mem singlestep (lua_State *L) {", 1, "luai_rewrites++;"),
+    ("lgc.c", "void luaC_freeall (lua_State *L) {", 1, "luai_rewrites++;"),
+    ("lstring.c", "void luaS_resize (lua_State *L, int newsize) {", 1, "luai_rewrites++;"),
     // Errors that are returned.
     ("lapi.c", "more = luaH_next(L, hvalue(t), L->top - 1);", 1, "if (more < 0) return more;"),
     ("ldo.c", "#include \"lzio.h\"", 1, SET_ERROR),
@@ -252,7 +287,7 @@ fn with_changes(name: &str, mut text: String) -> String {
         "llimits.h" => {
             text.replacen("#include \"lua.h\"\n", &format!("#include \"lua.h\"\n{COUNTER}{ARITHMETIC}"), 1)
         }
-        "lstate.c" => text + ADDITIONS,
+        "lstate.c" => text + ADDITIONS + CONSTANTS,
         _ => text,
     }
 }

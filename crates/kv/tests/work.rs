@@ -233,3 +233,22 @@ fn a_long_running_write_reports_its_progress() {
     machine.apply(&[entry]).unwrap();
     assert!(machine.store().reports.get() > 0);
 }
+
+/// The interpreter would otherwise have to compare the whole source with its copy in each call.
+#[test]
+fn the_interpreter_shares_stored_sources() {
+    let script = "return 1";
+    let library = "#!lua name=a\nredis.register_function('f', function() return 1 end)";
+    let evalsha = format!("EVALSHA {} 0", pontoon_lua::sha1_hex(script.as_bytes()));
+    for (kind, text, call) in [("SCRIPT", script, &*evalsha), ("FUNCTION", library, "FCALL f 0")] {
+        let mut group = Group::new();
+        group.execute(words(&[kind, "LOAD", text]));
+        assert_eq!(group.run(call), Reply::Integer(1));
+        let (_, record) =
+            (0..u8::MAX).flat_map(|space| group.pairs(space)).find(|(_, record)| record == text).unwrap();
+        drop(group);
+        assert!(!record.is_unique(), "{call}");
+        Group::new().run("SCRIPT FLUSH");
+        assert!(record.is_unique(), "{call}");
+    }
+}

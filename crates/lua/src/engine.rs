@@ -14,6 +14,7 @@ pub(crate) mod output;
 mod power;
 mod protected;
 mod run;
+mod sources;
 mod state;
 mod text;
 

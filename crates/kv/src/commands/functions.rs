@@ -10,7 +10,7 @@ use pontoon_lua::{Flags, Function, library_name};
 use super::{
     dump::{put_library, restore_libraries, seal},
     scan::Pattern,
-    scripts::{KEYS, MANAGES, READS, TEXT_BYTES_MAX, WRITES, kill, load_library, run, text_of},
+    scripts::{KEYS, MANAGES, READS, TEXT_BYTES_MAX, WRITES, kill, load_library, run_stored, text_of},
     subcommands::{bad_option, help},
 };
 use crate::{
@@ -107,7 +107,7 @@ fn fcall(call: &mut Call) -> Result<Reply, Failure> {
         return Err(WRITES.into());
     }
     let text = text(call, &library)?;
-    run(call, &text, Some(&function))
+    run_stored(call, &text, Some(&function))
 }
 
 /// Applies a library change, provided that this shard owns the cluster metadata.

@@ -110,7 +110,7 @@ fn evalsha(call: &mut Call) -> Result<Reply, Failure> {
         split_arguments(&call.args()[1..])?;
     }
     let text = call.system_record(SCRIPT, &digest)?.ok_or(NO_SCRIPT)?;
-    run(call, &text, None)
+    run_stored(call, &text, None)
 }
 
 /// Splits a script's arguments `numkeys key... argument...` into the keys and the other arguments.
@@ -150,8 +150,19 @@ fn prepare<T>(
     })
 }
 
+/// Runs a script or function whose text is a record. The store returns the same memory for as long
+/// as it caches the record, so the interpreter can recognize the text without reading it.
+pub(super) fn run_stored(
+    call: &mut Call,
+    text: &Bytes,
+    function: Option<&Function>,
+) -> Result<Reply, Failure> {
+    with_interpreter(|interpreter| interpreter.share_source(text));
+    run(call, text, function)
+}
+
 /// Runs a script, or a function of a library. `text` is the text of the script or library.
-pub(super) fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> Result<Reply, Failure> {
+fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> Result<Reply, Failure> {
     let (keys, arguments) = split_arguments(&call.args()[1..])?;
     let bounds = bounds(call);
     call.read_all_values();

@@ -4,6 +4,9 @@
 //! the order in which `pairs` visits such keys. All small blocks therefore come from a single range
 //! aligned to 4 GiB, where a block's offset depends only on earlier allocations. Large blocks are
 //! always arrays or strings, whose addresses Lua never hashes, so they can be placed anywhere.
+//!
+//! Each call starts from an [`Image`] of the range. Most of a large image is code, which is still
+//! in place from the previous call, so the heap tracks which *chunks* of the range need no copy.
 
 #![expect(unsafe_code, reason = "an allocator: `resize` states which blocks it may touch")]
 #![expect(clippy::disallowed_macros, reason = "a failure of this machine must stop this replica")]
@@ -12,6 +15,7 @@
 use std::{
     alloc::{Layout, handle_alloc_error},
     cell::Cell,
+    ops::Range,
     ptr,
 };
 
@@ -33,12 +37,29 @@ const CLASSES: usize = 56;
 /// system.
 const KEPT_BYTES: usize = 4 << 20;
 const IMAGE_BYTES_MAX: usize = 1 << 20;
+// Returning memory to the operating system would erase resident chunks.
+const _: () = assert!(IMAGE_BYTES_MAX <= KEPT_BYTES);
 const BLOCK_ALIGNMENT: usize = 16;
+/// The unit in which an image is restored. Larger chunks take less time to check, but more of them
+/// contain a variable block.
+const CHUNK_BYTES: usize = 256;
+
+/// Identifies an image among all that a heap has ever saved.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ImageId(u64);
+
+const NO_IMAGE: ImageId = ImageId(0);
+
+/// The address and size of a block.
+pub(crate) type Block = (*const u8, usize);
 
 /// A copy of all small blocks.
 pub(crate) struct Image {
+    id: ImageId,
     bytes: Vec<u8>,
     free: [usize; CLASSES],
+    /// For each chunk, whether it consists entirely of constant and free blocks.
+    is_stable: Vec<bool>,
 }
 
 /// Allocates the memory blocks of one interpreter. [`Run`](super::run::Run) counts their bytes and
@@ -54,6 +75,15 @@ pub(crate) struct Heap {
     writable_bytes: Cell<usize>,
     /// Total size of the blocks outside of `range`.
     large_bytes: Cell<usize>,
+    /// For each chunk, the image whose bytes it's known to contain. Only stable chunks have one.
+    /// Chunks between `image_end` and `end` are out of date until the next image is restored.
+    residents: Box<[Cell<ImageId>]>,
+    /// Length of the image that was restored last.
+    image_end: Cell<usize>,
+    last_saved: Cell<ImageId>,
+    /// Bytes that were copied for the image that was restored last.
+    #[cfg(test)]
+    pub(super) restored_bytes: Cell<usize>,
 }
 
 // SAFETY: the memory belongs to this value alone, whichever thread uses it.
@@ -88,6 +118,11 @@ impl Heap {
             free,
             writable_bytes: Cell::new(0),
             large_bytes: Cell::new(0),
+            residents: vec![Cell::new(NO_IMAGE); IMAGE_BYTES_MAX / CHUNK_BYTES].into(),
+            image_end: Cell::new(0),
+            last_saved: Cell::new(NO_IMAGE),
+            #[cfg(test)]
+            restored_bytes: Cell::new(0),
         }
     }
 
@@ -130,33 +165,113 @@ impl Heap {
         self.large_bytes.get() > 0
     }
 
-    /// Copies all blocks. Returns `None` if they are too large.
-    pub(crate) fn save(&self) -> Option<Image> {
+    /// Copies all blocks. Returns `None` if they are too large. `constants` lists distinct blocks
+    /// that are never written to or freed without a call of [`Heap::invalidate_constants`].
+    pub(crate) fn save(&self, constants: impl FnOnce() -> Vec<Block>) -> Option<Image> {
         if self.has_large_blocks() || self.end.get() > IMAGE_BYTES_MAX {
             return None;
         }
-        // SAFETY: the range is used up to this length, and nothing writes to it now.
-        let bytes = unsafe { std::slice::from_raw_parts(self.range, self.end.get()) }.into();
-        Some(Image { bytes, free: std::array::from_fn(|class| self.free[class].get()) })
+        self.last_saved.set(ImageId(self.last_saved.get().0 + 1));
+        Some(Image {
+            id: self.last_saved.get(),
+            // SAFETY: nothing writes to the range now.
+            bytes: unsafe { self.contents() }.into(),
+            free: std::array::from_fn(|class| self.free[class].get()),
+            is_stable: self.stable_chunks(&constants()),
+        })
     }
 
     /// Replaces all blocks by those of an image, at the same addresses.
     ///
     /// # Safety
     ///
-    /// The image was saved from this heap, and nothing uses the current blocks any more.
+    /// The image was saved from this heap, and nothing uses the current blocks any more. If the
+    /// constants of the previous image have changed, they were invalidated.
     pub(crate) unsafe fn restore(&self, image: &Image) {
         assert!(!self.has_large_blocks(), "large blocks are freed one by one");
         let end = self.end.replace(image.bytes.len());
+        self.invalidate(self.image_end.replace(image.bytes.len())..end);
         self.free.iter().zip(image.free).for_each(|(first, saved)| first.set(saved));
-        // SAFETY: the range is longer than any image.
+        // SAFETY: the caller guarantees that the range is unused.
         unsafe {
-            ptr::copy_nonoverlapping(image.bytes.as_ptr(), self.range, image.bytes.len());
+            self.copy_missing_chunks(image);
+            debug_assert!(self.contents() == image.bytes, "a stable chunk has changed");
             if end > KEPT_BYTES {
                 let unused = self.range.add(KEPT_BYTES).cast();
                 libc::madvise(unused, end - KEPT_BYTES, libc::MADV_DONTNEED);
             }
         }
+    }
+
+    /// Notes that the constant blocks of the current image may have changed.
+    pub(crate) fn invalidate_constants(&self) {
+        self.invalidate(0..self.image_end.get());
+    }
+
+    /// Notes that the bytes at these offsets may no longer match any image.
+    fn invalidate(&self, offsets: Range<usize>) {
+        let offsets = offsets.start..offsets.end.min(IMAGE_BYTES_MAX);
+        for resident in self.residents.get(chunks(&offsets)).unwrap_or_default() {
+            resident.set(NO_IMAGE);
+        }
+    }
+
+    /// # Safety
+    ///
+    /// As for [`Heap::restore`].
+    unsafe fn copy_missing_chunks(&self, image: &Image) {
+        #[cfg(test)]
+        self.restored_bytes.set(0);
+        let residents = &self.residents[..image.is_stable.len()];
+        let mut chunk = 0;
+        while let Some(skipped) = residents[chunk..].iter().position(|resident| resident.get() != image.id) {
+            chunk += skipped;
+            let start = chunk * CHUNK_BYTES;
+            while chunk < residents.len() && residents[chunk].get() != image.id {
+                residents[chunk].set(if image.is_stable[chunk] { image.id } else { NO_IMAGE });
+                chunk += 1;
+            }
+            let missing = &image.bytes[start..image.bytes.len().min(chunk * CHUNK_BYTES)];
+            // SAFETY: the range is longer than any image.
+            unsafe { ptr::copy_nonoverlapping(missing.as_ptr(), self.range.add(start), missing.len()) };
+            #[cfg(test)]
+            self.restored_bytes.set(self.restored_bytes.get() + missing.len());
+        }
+    }
+
+    /// Computes [`Image::is_stable`] for the current blocks.
+    fn stable_chunks(&self, constants: &[Block]) -> Vec<bool> {
+        let mut stable_bytes = vec![0; self.end.get().div_ceil(CHUNK_BYTES)];
+        let mut add = |start: usize, size: usize| {
+            let end = start + size;
+            for chunk in chunks(&(start..end)) {
+                stable_bytes[chunk] += end.min((chunk + 1) * CHUNK_BYTES) - start.max(chunk * CHUNK_BYTES);
+            }
+        };
+        for (block, bytes) in constants.iter().filter(|(_, bytes)| *bytes > 0) {
+            add(block.addr() - self.range.addr(), class(*bytes).1);
+        }
+        let mut size = 0;
+        for first in &self.free {
+            size = class(size + 1).1;
+            let mut offset = first.get();
+            while offset != 0 {
+                add(offset, size);
+                // SAFETY: `free` wrote the offset of the next free block to the start of this one.
+                offset = unsafe { self.range.add(offset).cast::<usize>().read() };
+            }
+        }
+        stable_bytes.iter().map(|bytes| *bytes == CHUNK_BYTES).collect()
+    }
+
+    /// The used part of the range.
+    ///
+    /// # Safety
+    ///
+    /// Nothing writes to the heap while the result is in use.
+    pub(super) unsafe fn contents(&self) -> &[u8] {
+        // SAFETY: the range is readable up to this length.
+        unsafe { std::slice::from_raw_parts(self.range, self.end.get()) }
     }
 
     fn place(&self, bytes: usize) -> *mut u8 {
@@ -173,6 +288,9 @@ impl Heap {
             }
             // SAFETY: the range isn't full, so the block lies within it.
             return unsafe { self.range.add(end) };
+        }
+        if first < self.image_end.get() {
+            self.invalidate(first..first + size);
         }
         // SAFETY: `free` wrote the offset of the next free block to the start of this one.
         unsafe {
@@ -245,9 +363,14 @@ fn class(bytes: usize) -> (usize, usize) {
     (32 + (shift - 7) * 4 + (quarters - 5), quarters << shift)
 }
 
+/// The numbers of the chunks that contain these offsets.
+fn chunks(offsets: &Range<usize>) -> Range<usize> {
+    offsets.start / CHUNK_BYTES..offsets.end.div_ceil(CHUNK_BYTES)
+}
+
 impl Image {
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<Image>() + self.bytes.len()
+        size_of::<Image>() + self.bytes.len() + self.is_stable.len()
     }
 }
 

@@ -3,7 +3,6 @@
 #![expect(unsafe_code, reason = "hands Lua's state and the host to one call after another")]
 
 use std::{
-    collections::BTreeMap,
     panic::resume_unwind,
     ptr::{self, NonNull},
     rc::Rc,
@@ -12,6 +11,7 @@ use std::{
 use super::{
     c::*,
     run::Run,
+    sources::SourceMap,
     state::{CallState, Image},
 };
 use crate::{Bound, Bounds, Function, Host, Protocol, Stopped, Value};
@@ -27,14 +27,10 @@ pub struct Interpreter {
     /// Lua's memory with all libraries, before any script is loaded.
     empty: Image,
     /// Maps the source of each cached script to a heap image with the compiled script on the stack.
-    ///
-    /// An ordered map compares the whole source only once per lookup, which is much faster than
-    /// hashing it. The SHA-1 can't serve as the key: two scripts can collide, and replicas with
-    /// different cache contents would then diverge.
-    compiled: BTreeMap<Vec<u8>, Image>,
+    compiled: SourceMap<Image>,
     /// Maps the source of each cached library to a heap image with the library loaded, and to the
     /// functions it registered.
-    libraries: BTreeMap<Vec<u8>, (Image, Rc<[Function]>)>,
+    libraries: SourceMap<(Image, Rc<[Function]>)>,
     compiled_bytes: usize,
     /// The memory limits and metering under which the cached entries were compiled. Compilation
     /// might end differently under others, so a change clears the cache. The cost limit may change
@@ -95,8 +91,8 @@ impl Interpreter {
             run,
             state,
             empty,
-            compiled: BTreeMap::new(),
-            libraries: BTreeMap::new(),
+            compiled: SourceMap::new(),
+            libraries: SourceMap::new(),
             compiled_bytes: 0,
             compiled_bounds: Bounds::default(),
         };
@@ -160,6 +156,15 @@ impl Interpreter {
         self.load_library(library, bounds).map(|(_, functions)| functions)
     }
 
+    /// Lets the cache refer to `text` instead of its own copy of that script or library, so that
+    /// later calls recognize it by its address. This never affects their results or costs.
+    ///
+    /// The cache keeps `text` alive, so it shouldn't be a part of a much larger buffer.
+    pub fn share_source(&mut self, text: &Bytes) {
+        self.compiled.share(text);
+        self.libraries.share(text);
+    }
+
     /// Returns the cost of the last script, which can slightly exceed [`Bounds::cost_max`].
     pub fn cost(&self) -> u64 {
         self.run.counters().0
@@ -173,8 +178,8 @@ impl Interpreter {
     /// Drops all cached scripts and libraries. This never affects the result or cost of a later
     /// call.
     pub fn clear_cache(&mut self) {
-        self.compiled.clear();
-        self.libraries.clear();
+        self.compiled = SourceMap::new();
+        self.libraries = SourceMap::new();
         self.compiled_bytes = 0;
     }
 
@@ -197,7 +202,7 @@ impl Interpreter {
         state.compile(text)?;
         if let Some(image) = state.save() {
             self.compiled_bytes += text.len() + image.bytes();
-            self.compiled.insert(text.into(), image);
+            self.compiled.insert(text, image);
         }
         Ok(state)
     }
@@ -222,7 +227,7 @@ impl Interpreter {
         let functions: Rc<[Function]> = loaded?.into();
         if let Some(image) = state.save() {
             self.compiled_bytes += text.len() + image.bytes();
-            self.libraries.insert(text.into(), (image, functions.clone()));
+            self.libraries.insert(text, (image, functions.clone()));
         }
         Ok((state, functions))
     }
@@ -299,31 +304,4 @@ fn first_random_state(seed: u64) -> u64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn changing_the_cost_limit_keeps_the_compiled_scripts() {
-        let mut interpreter = Interpreter::new();
-        for (cost_max, text) in [(1_000_000, "return 1"), (2_000_000, "return 2")] {
-            interpreter.compile(text.as_bytes(), Bounds { cost_max, ..Bounds::default() }).expect("a script");
-        }
-        assert!(interpreter.compiled.contains_key(&b"return 1"[..]));
-    }
-
-    #[test]
-    fn cached_and_new_scripts_hit_the_cost_limit_at_the_same_point() {
-        let text = "local x = {1, 2, 3} ".repeat(100);
-        let (mut new, mut used) = (Interpreter::new(), Interpreter::new());
-        used.compile(text.as_bytes(), Bounds::default()).expect("a script");
-        let cost = used.cost();
-        for cost_max in [0, cost / 2, cost - 1, cost, cost + 1] {
-            let bounds = Bounds { cost_max, ..Bounds::default() };
-            new.compiled.clear();
-            let [new, used] =
-                [&mut new, &mut used].map(|lua| (lua.compile(text.as_bytes(), bounds), lua.cost()));
-            assert_eq!(new, used, "up to {cost_max}");
-            assert!(cost_max > 0 || new.0 == Err(Failure::Exceeded(Bound::Cost)));
-        }
-    }
-}
+mod tests;

@@ -3,7 +3,7 @@
 #![expect(unsafe_code, reason = "creates, copies and frees Lua's state")]
 #![expect(clippy::disallowed_methods, reason = "`CallState::message` admits the copies of an error")]
 
-use std::ptr;
+use std::{ffi::c_void, ptr};
 
 use super::{
     c::*,
@@ -52,6 +52,8 @@ impl Image {
 /// Lua's state during one script call.
 pub(super) struct CallState<'a> {
     pub(super) frame: Frame<'a>,
+    /// The value of [`lua_rewrites`] at the start of the call.
+    rewrites: usize,
 }
 
 impl<'a> CallState<'a> {
@@ -76,23 +78,35 @@ impl<'a> CallState<'a> {
         // Without garbage at the start, most scripts end before Lua's first garbage collection.
         frame.collect_garbage();
         run.set_counters((START_COST, run.held()));
-        Ok(CallState { frame })
+        Ok(CallState { frame, rewrites: lua_rewrites() })
     }
 
     /// Restores Lua to the moment when an image was saved.
     pub(super) fn restore(run: &'a Run, state: *mut lua_State, image: &Image) -> CallState<'a> {
         // SAFETY: the image comes from this run. The previous `CallState` has been dropped, so
-        // nothing uses the memory.
+        // nothing uses the memory, and changed constants are invalidated.
         unsafe { run.heap.restore(&image.heap) };
         run.set_counters(image.counters);
         run.grants_all.set(true);
-        CallState { frame: Frame { state, run, arguments: 0 } }
+        CallState { frame: Frame { state, run, arguments: 0 }, rewrites: lua_rewrites() }
     }
 
     /// Returns a copy of Lua's memory, or `None` if it's too large.
     pub(super) fn save(&self) -> Option<Image> {
         let run = self.frame.run;
-        Some(Image { heap: run.heap.save()?, counters: run.counters() })
+        Some(Image { heap: run.heap.save(|| self.constants())?, counters: run.counters() })
+    }
+
+    /// Lists the blocks that running Lua code doesn't change.
+    fn constants(&self) -> Vec<heap::Block> {
+        unsafe extern "C" fn push(blocks: *mut c_void, block: *const u8, bytes: usize) {
+            // SAFETY: `constants` passes its vector.
+            unsafe { &mut *blocks.cast::<Vec<heap::Block>>() }.push((block, bytes));
+        }
+        let mut blocks = Vec::new();
+        // SAFETY: the state exists, and this call only reads it.
+        unsafe { lua_constants(self.frame.state, push, (&raw mut blocks).cast()) };
+        blocks
     }
 
     pub(super) fn run<T: AsRef<[u8]>>(&mut self, script: &Script<'_, T>) -> Result<Value, Failure> {
@@ -268,6 +282,9 @@ impl Drop for CallState<'_> {
         if run.heap.has_large_blocks() {
             // SAFETY: nothing uses the state until an image restores it.
             unsafe { lua_close(self.frame.state) };
+        }
+        if lua_rewrites() != self.rewrites {
+            run.heap.invalidate_constants();
         }
     }
 }

@@ -63,6 +63,7 @@ pub fn script(data: &[u8]) -> Tally {
             assert_eq!(program.run(used), first, "earlier scripts leave no trace");
             abort_a_script(used);
             assert_eq!(program.run(used), first, "a cached script behaves like a new one");
+            assert_eq!(program.run(used), first, "so does one whose code is still in the heap");
         });
         let count =
             |outcome: &[u8]| first.host.log.iter().filter(|line| line.starts_with(outcome)).count() as u64;
