@@ -104,7 +104,8 @@ fn command<'a>(frame: &mut Frame<'a>) -> Result<Result<Vec<&'a [u8]>, &'static s
         }
         match frame.bytes(position) {
             Ok(bytes) => {
-                // The host copies the argument, and finds the slot of a key.
+                // The host copies the argument, and finds the slot of a key. That is more than one
+                // pass, so level 2 charges this in addition to the read.
                 frame.run.charge(bytes.len() / 16)?;
                 command.push(bytes);
             }
