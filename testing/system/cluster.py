@@ -95,16 +95,21 @@ def install(*tools):
 
 
 @functools.cache
+def compiled(source, name, *flags):
+    """Compiles a C file, and returns the path of the result."""
+    # The temporary directory may be mounted with `noexec`.
+    built = ROOT / "target" / name
+    built.parent.mkdir(exist_ok=True)
+    # Other tests may be using the file now.
+    with tempfile.TemporaryDirectory(dir=built.parent) as directory:
+        run("cc", *flags, "-o", f"{directory}/new", source)
+        os.replace(f"{directory}/new", built)
+    return built
+
+
 def preload(library):
     """Compiles a library in preload/, and returns the environment variables that load it."""
-    # The temporary directory may be mounted with `noexec`.
-    built = ROOT / f"target/{library}.so"
-    built.parent.mkdir(exist_ok=True)
-    # Other tests may be loading the library now.
-    with tempfile.TemporaryDirectory(dir=built.parent) as directory:
-        run("cc", "-shared", "-fPIC", "-o", f"{directory}/new", SYSTEM / f"preload/{library}.c")
-        os.replace(f"{directory}/new", built)
-    return {"LD_PRELOAD": built}
+    return {"LD_PRELOAD": compiled(SYSTEM / f"preload/{library}.c", f"{library}.so", "-shared", "-fPIC")}
 
 
 def client_command(tool, script, *arguments):

@@ -5,14 +5,14 @@ A fault lasts until the calling process exits. Network faults affect real packet
 
 import fcntl
 import os
-import queue
 import signal
 import struct
+import subprocess
 import threading
 import time
 from pathlib import Path
 
-from cluster import SERVERS, Cluster, preload, run
+from cluster import SERVERS, SYSTEM, Cluster, compiled, preload, run
 
 # The calling process's machine. The other machines are numbered like the servers.
 APPLICATION = 0
@@ -88,6 +88,9 @@ class Network(Machines):
 
     def __init__(self):
         super().__init__()
+        # Compile now, because tests measure the time from the start of a fault.
+        self.forwarder = compiled(SYSTEM / "delay.c", "delay")
+        self.delayed_links = {}
         # Otherwise, the kernel would pass up to 64 KiB as one packet.
         for machine in HOSTS:
             run(*self.on(machine, ["ip", "link", "set", "switch" if machine == APPLICATION else "eth0", "gso_max_segs", 1]))
@@ -103,12 +106,19 @@ class Network(Machines):
         run(*self.on(target, ["nft", "--file", "-"]), input=rules)
 
     def delay(self, one, other, seconds):
-        """Delays each direction of a link. Not every kernel has netem, so the packets pass through this process."""
-        here, there = self.tunnel(one, other), self.tunnel(other, one)
-        forward_late(here, there, seconds)
-        forward_late(there, here, seconds)
+        """Sets the delay in each direction of a link."""
+        link = frozenset([one, other])
+        if link not in self.delayed_links:
+            self.delayed_links[link] = self.divert(one, other)
+        self.delayed_links[link].stdin.write(struct.pack("q", round(seconds * 1e9)))
+
+    def divert(self, one, other):
+        """Routes a link through delay.c, because not every kernel has netem. Returns the process."""
+        devices = self.tunnel(one, other), self.tunnel(other, one)
+        process = subprocess.Popen([self.forwarder, *map(str, devices)], stdin=subprocess.PIPE, bufsize=0, pass_fds=devices)
         for source, target in (one, other), (other, one):
             run(*self.on(source, f"ip route add {HOSTS[target]} dev tun{source}{target} src {HOSTS[source]}".split()))
+        return process
 
     def tunnel(self, source, target):
         """Gives a machine a TUN device, and returns its file descriptor."""
@@ -126,24 +136,6 @@ class Network(Machines):
     def received_bytes(self, machine):
         """Returns the size of all packets that a machine has received, with their headers."""
         return int(run(*self.on(machine, ["cat", "/sys/class/net/eth0/statistics/rx_bytes"])))
-
-
-def forward_late(source, target, seconds):
-    """Copies each packet from one TUN device to another, after a delay."""
-    packets = queue.SimpleQueue()
-
-    def receive():
-        while packet := os.read(source, 2048):
-            packets.put((time.monotonic() + seconds, packet))
-
-    def deliver():
-        while True:
-            due, packet = packets.get()
-            time.sleep(max(0, due - time.monotonic()))
-            os.write(target, packet)
-
-    in_background(receive)
-    in_background(deliver)
 
 
 def disk_variables(cluster, server):
