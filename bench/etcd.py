@@ -6,6 +6,8 @@ far smaller than the flow-control window, so the client ignores it.
 """
 
 import contextlib
+import dataclasses
+import http.client
 import itertools
 import json
 import random
@@ -13,10 +15,10 @@ import selectors
 import socket
 import struct
 import time
-import urllib.request
 
-from cluster import PEER, SERVERS, TOOLS, Programs, eventually, install
-from workloads import Result, Target, random_value
+from cluster import PEER, SERVERS, TOOLS, Programs, eventually, install, wait_for
+from faults import HOSTS
+from workloads import Result, Sample, Target, random_value
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -26,6 +28,8 @@ FRAME_HEADER = struct.Struct(">IBI")
 # The index of the newest header in HPACK's dynamic table (RFC 7541).
 NEWEST_HEADER = 62
 REPLY_SECONDS_MAX = 60
+# Field 7 of a `RangeRequest`, set to true.
+SERIALIZABLE = bytes([7 << 3, 1])
 
 
 def frame(kind, flags, stream, payload=b""):
@@ -41,11 +45,11 @@ def field(number, text):
 class Client:
     """A connection that calls `Put` or `Range`. Ranges are linearizable by default."""
 
-    def __init__(self, port, method):
-        self.socket = socket.create_connection(("127.0.0.1", port))
+    def __init__(self, target, method):
+        self.socket = socket.create_connection((target.host, target.port))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         # etcd compresses nothing, so one value is enough.
-        self.value = field(2, random_value()) if method == "Put" else b""
+        self.fields = field(2, random_value()) if method == "Put" else SERIALIZABLE * target.serializable
         self.reply_bytes_min = 0 if method == "Put" else len(random_value())
         self.streams = itertools.count(1, 2)
         self.started = {}
@@ -63,7 +67,7 @@ class Client:
     def send(self, keys, in_flight):
         for key in itertools.islice(keys, in_flight - len(self.started)):
             stream = next(self.streams)
-            message = field(1, f"key:{key:012}") + self.value
+            message = field(1, f"key:{key:012}") + self.fields
             self.unsent += frame(HEADERS, END_HEADERS, stream, next(self.headers))
             self.unsent += frame(DATA, END_STREAM, stream, len(message).to_bytes(5) + message)
             self.started[stream] = time.monotonic()
@@ -94,38 +98,79 @@ class Client:
                 yield time.monotonic() - self.started.pop(stream)
 
 
+@dataclasses.dataclass
 class Etcd(Target):
-    """The etcd leader, which supports only the `SET` and `GET` workloads."""
+    """An etcd member, which supports only the `SET` and `GET` workloads."""
+
+    serializable: bool = False
+
+    def store(self, keys, in_flight=64):
+        call([Client(self, "Put") for _ in range(16)], iter(range(keys)), in_flight)
+
+    def clients(self, workload):
+        method = {"SET": "Put", "GET": "Range"}[workload.requests.split()[0]]
+        return [Client(self, method) for _ in range(workload.clients)]
 
     def run(self, workload, operations):
-        method = {"SET": "Put", "GET": "Range"}[workload.requests.split()[0]]
         keys = random.choices(range(workload.keys), k=operations)
-        return self.call(method, iter(keys), workload.clients, workload.in_flight)
+        sample = call(self.clients(workload), iter(keys), workload.in_flight)
+        return Result(sample.seconds, sample.p99_ms)
 
-    def call(self, method, keys, connections, in_flight):
-        clients = [Client(self.port, method) for _ in range(connections)]
-        latencies = []
-        started = time.monotonic()
-        with selectors.DefaultSelector() as selector:
-            for client in clients:
-                selector.register(client.socket, selectors.EVENT_READ, client)
-                client.send(keys, in_flight)
-            while any(client.started for client in clients):
-                events = selector.select(REPLY_SECONDS_MAX)
-                assert events, "etcd is not responding"
-                for event, _ in events:
-                    latencies += event.data.receive()
-                    event.data.send(keys, in_flight)
-        return Result(time.monotonic() - started, 1000 * sorted(latencies)[len(latencies) * 99 // 100])
+    @contextlib.contextmanager
+    def open(self, workload):
+        def keys(seconds):
+            end = time.monotonic() + seconds
+            yield from random.choices(range(workload.keys), k=workload.clients * workload.in_flight)
+            while time.monotonic() < end:
+                yield random.randrange(workload.keys)
+
+        clients = self.clients(workload)
+        yield lambda seconds: call(clients, keys(seconds), workload.in_flight)
 
 
-def leader(ports):
-    for port in ports:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}") as reply:
-            status = json.load(reply)
-        if status.get("leader") == status["header"]["member_id"]:
-            return port
-    raise ConnectionError("etcd has no leader")
+def call(clients, keys, in_flight):
+    """Makes one call for each of the keys, and returns a `Sample`."""
+    latencies = []
+    started = time.monotonic()
+    with selectors.DefaultSelector() as selector:
+        for client in clients:
+            selector.register(client.socket, selectors.EVENT_READ, client)
+            client.send(keys, in_flight)
+        while any(client.started for client in clients):
+            events = selector.select(REPLY_SECONDS_MAX)
+            assert events, "etcd is not responding"
+            for event, _ in events:
+                latencies += event.data.receive()
+                event.data.send(keys, in_flight)
+    return Sample.of(latencies, time.monotonic() - started)
+
+
+def post(host, port, path, body):
+    """Calls a member's JSON gateway."""
+    with contextlib.closing(http.client.HTTPConnection(host, port, timeout=REPLY_SECONDS_MAX)) as connection:
+        connection.request("POST", f"/v3/{path}", json.dumps(body))
+        reply = connection.getresponse()
+        if reply.status != 200:
+            raise ConnectionError(reply.read())
+        return json.load(reply)
+
+
+def status(host, port):
+    return eventually(lambda: post(host, port, "maintenance/status", {}))
+
+
+def leader(endpoints):
+    """Waits for a leader among these pairs of a host and a port, and returns its pair."""
+    is_leader = lambda fields: fields.get("leader") == fields["header"]["member_id"]
+    return wait_for("a leader", lambda: next((endpoint for endpoint in endpoints if is_leader(status(*endpoint))), None))
+
+
+def move_leader(port, member):
+    """Transfers the leadership of a cluster that `members_on` has started."""
+    endpoints = [(HOSTS[other], port) for other in SERVERS]
+    wanted = status(HOSTS[member], port)["header"]["member_id"]
+    post(*leader(endpoints), "maintenance/transfer-leadership", {"targetID": wanted})
+    wait_for("the new leader", lambda: all(status(*endpoint).get("leader") == wanted for endpoint in endpoints))
 
 
 def command(member, endpoints, directory):
@@ -148,6 +193,16 @@ def members(port, keys):
     with Programs() as programs:
         for member in SERVERS:
             programs.spawn(f"etcd-{member}", command(member, endpoints, programs.directory))
-        target = Etcd(eventually(lambda: leader([port + member for member in SERVERS])))
-        target.call("Put", iter(range(keys)), connections=16, in_flight=64)
+        target = Etcd(leader(endpoints.values())[1])
+        target.store(keys)
         yield target
+
+
+@contextlib.contextmanager
+def members_on(network, port):
+    """Runs a member on each machine. The caller must install `deployment` before it isolates itself."""
+    endpoints = {member: (HOSTS[member], port) for member in SERVERS}
+    with Programs() as programs:
+        for member in SERVERS:
+            programs.spawn(f"etcd-{member}", network.on(member, command(member, endpoints, programs.directory)))
+        yield

@@ -30,6 +30,8 @@ class Pace:
     warmups: int = 2
 
     def __str__(self):
+        if self.turns == 1:
+            return f"One run of {self.seconds:g} s each."
         return f"Medians of {self.turns} turns of {self.seconds:g} s."
 
 
@@ -54,13 +56,13 @@ def pontoon(program, port, *flags):
 
 
 @contextlib.contextmanager
-def redis(port, program="redis-server", flags=()):
+def redis(port, program="redis-server", flags=(), host="127.0.0.1", launcher=()):
     with Programs() as programs:
-        command = [program, "--port", port, "--dir", programs.directory, "--save", "", *flags]
+        command = [*launcher, program, "--port", port, "--dir", programs.directory, "--save", "", *flags]
         command += ["--appendonly", "yes", "--appendfsync", "always"]
         process = programs.spawn("redis", command)
-        eventually(lambda: Connection(port).call("PING"))
-        yield Target(port, [process.pid])
+        eventually(lambda: Connection(port, host).call("PING"))
+        yield Target(port, [process.pid], host)
 
 
 def valkey(port):
@@ -131,13 +133,12 @@ def medians(turns, figure="rate", unit="", form=",.0f"):
     return {f"{name}{unit}": format(median(some), form) for name, some in turns.items()}
 
 
-def ratios(turns, reference, figure="rate"):
-    cells = {}
-    for name in filter(lambda name: name != reference, turns):
-        pairs = zip(turns[name], turns[reference])
-        ratio = statistics.median(getattr(turn, figure) / getattr(other, figure) for turn, other in pairs)
-        cells[f"{name} / {reference}"] = f"{ratio:.2f}"
-    return cells
+def ratio(turns, others, figure="rate"):
+    return statistics.median(getattr(turn, figure) / getattr(other, figure) for turn, other in zip(turns, others))
+
+
+def ratios(turns, reference):
+    return {f"{name} / {reference}": f"{ratio(some, turns[reference]):.2f}" for name, some in turns.items() if name != reference}
 
 
 def bytes_written(turns):
@@ -146,8 +147,12 @@ def bytes_written(turns):
     return {f"{name}, bytes written": f"{mean(name):,.0f}" for name in ("Pontoon", "Redis")}
 
 
+def is_chosen(options, title):
+    return re.search(options.only, title.replace("`", ""))
+
+
 def chosen(options, workloads):
-    return [workload.scaled(options.scale) for workload in workloads if re.search(options.only, workload.title.replace("`", ""))]
+    return [workload.scaled(options.scale) for workload in workloads if is_chosen(options, workload.title)]
 
 
 def table(options, targets, workloads, cells):

@@ -38,15 +38,36 @@ class Result:
 
 
 @dataclasses.dataclass
+class Sample:
+    """The outcome of a run that lasts a given time."""
+
+    operations: float
+    seconds: float
+    p50_ms: float | None = None
+    p99_ms: float | None = None
+
+    @classmethod
+    def of(cls, latencies, seconds):
+        """Summarizes the latency of each operation, given in seconds."""
+        ordered = sorted(latencies)
+        return cls(len(ordered), seconds, *(1000 * ordered[len(ordered) * percent // 100] for percent in (50, 99)))
+
+
+@dataclasses.dataclass
 class Target:
     """The port to send load to, and the processes whose usage is measured."""
 
     port: int
     pids: list = ()
+    host: str = "127.0.0.1"
     bullmq: Popen | None = None
 
     def connect(self):
-        return Connection(self.port)
+        return Connection(self.port, self.host)
+
+    def open(self, workload):
+        """Connects the clients of a workload whose load is from loads.py."""
+        return workload.load(self, workload)
 
     def run(self, workload, operations):
         return workload.load(self, workload, operations)
@@ -61,18 +82,6 @@ def generate(target, workload, operations):
     # The rate is 0 if the requests took less than a millisecond.
     rate = float(report["rps"])
     return Result(operations / rate if rate else 0.001, float(report["p99_latency_ms"]))
-
-
-def sustain(port, lines, clients, keys, seconds, warmup=0, flags=()):
-    """Repeatedly sends the lines as one pipeline from each client. Returns pipelines per second, and p99 in ms.
-
-    This needs Valkey's version of redis-benchmark. With 0 seconds, it sends only a few pipelines.
-    """
-    command = [TOOLS / "valkey/bin/valkey-benchmark", "--csv", "-p", port, "-c", clients, "-r", keys, *flags]
-    command += ["--duration", seconds, "--warmup", warmup] if seconds else ["-n", 2 * clients * len(lines)]
-    *_, rate, _, _, _, _, p99_ms, _ = run(*command, "--", *" ; ".join(lines).split()).split('","')
-    # The rate is infinite if the requests took less than a millisecond.
-    return min(float(rate), 1000 * MILLION) / len(lines), float(p99_ms)
 
 
 def converse(target, workload, operations):
@@ -140,6 +149,7 @@ class Workload:
     clients: int = 50
     in_flight: int = 16
     load: Callable = generate
+    database: int = 0
 
     @property
     def lines(self):
@@ -189,7 +199,7 @@ def store(targets, workloads):
     """Loads the workloads' data into all targets concurrently."""
     connections = [target.connect() for target in targets]
     for data, keys in dict.fromkeys((workload.data, workload.keys) for workload in workloads):
-        commands = data(keys)
+        commands = iter(data(keys))
         while batch := [encode(words) for words in itertools.islice(commands, STORING_IN_FLIGHT)]:
             for connection in connections:
                 connection.socket.sendall(b"".join(batch))

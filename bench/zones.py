@@ -5,16 +5,14 @@ The run fails if a median exceeds its target by more than a quarter of a round t
 """
 
 import contextlib
-import http.client
 import itertools
-import json
 import queue
 import socket
 import statistics
 import time
 
 import etcd
-from cluster import SERVERS, Connection, Programs, encode, eventually, install, progress, wait_for
+from cluster import Connection, encode, install, progress, wait_for
 from faults import APPLICATION, HOSTS, ClusterOnMachines, Network, in_background
 from isolation import isolated
 from pages import Missed, markdown
@@ -126,12 +124,24 @@ ROWS = {
 ETCD_ROWS = {"`GET`": ("kv/range", {"key": "a2V5"}), "`SET`": ("kv/put", {"key": "a2V5", "value": "dmFsdWU="})}
 
 
+def separate(network, seconds):
+    """Sets the one-way delay between all zones."""
+    for link in itertools.combinations(HOSTS, 2):
+        if link != (APPLICATION, HOME):
+            network.delay(*link, seconds)
+
+
+def is_at_home(cluster):
+    """Returns whether the proxy is using the server in its own zone."""
+    return f'member="{HOME}"' in "".join(cluster.proxy_samples("route{"))
+
+
 def measure_pontoon(network, program):
     """Yields the row, the column and the median seconds of each cell."""
     with ClusterOnMachines(network, program, PORT) as cluster:
         cluster.bootstrap()
         cluster.start_proxy()
-        wait_for("the proxy to use its zone", lambda: f'member="{HOME}"' in "".join(cluster.proxy_samples("route{")))
+        wait_for("the proxy to use its zone", lambda: is_at_home(cluster))
         exchange(Connection(PORT), ["ACL SETUSER anna on >sesame ~* +@all", "HSET user name anna", "ZADD board 1 anna"])
         for place, leader in LEADERS.items():
             if cluster.leader() != leader:
@@ -144,34 +154,16 @@ def measure_pontoon(network, program):
 
 def measure_etcd(network):
     """Like `measure_pontoon`. The client uses the JSON gateway of the member in its zone."""
-
-    def call(member, path, body):
-        with contextlib.closing(http.client.HTTPConnection(HOSTS[member], ETCD_PORT, timeout=60)) as connection:
-            connection.request("POST", f"/v3/{path}", json.dumps(body))
-            reply = connection.getresponse()
-            if reply.status != 200:
-                raise ConnectionError(reply.read())
-            return json.load(reply)
-
-    status = lambda member: eventually(lambda: call(member, "maintenance/status", {}))
-    with Programs() as programs:
-        for member in SERVERS:
-            command = etcd.command(member, {one: (HOSTS[one], ETCD_PORT) for one in SERVERS}, programs.directory)
-            programs.spawn(f"etcd-{member}", network.on(member, command))
-        ids = {member: status(member)["header"]["member_id"] for member in SERVERS}
+    with etcd.members_on(network, ETCD_PORT):
         for place, leader in LEADERS.items():
-            [old] = wait_for("a leader", lambda: [member for member in SERVERS if status(member).get("leader") == ids[member]])
-            call(old, "maintenance/transfer-leadership", {"targetID": ids[leader]})
-            wait_for("the new leader", lambda: status(HOME).get("leader") == ids[leader])
+            etcd.move_leader(ETCD_PORT, leader)
             for title, request in ETCD_ROWS.items():
-                yield title, f"etcd, {place}", statistics.median(timed(call, HOME, *request) for _ in range(SAMPLES))
+                yield title, f"etcd, {place}", statistics.median(timed(etcd.post, HOSTS[HOME], ETCD_PORT, *request) for _ in range(SAMPLES))
 
 
 def trial(options):
     network, delay = Network(), options.delay_ms / 1000
-    for link in itertools.combinations(HOSTS, 2):
-        if link != (APPLICATION, HOME):
-            network.delay(*link, delay)
+    separate(network, delay)
     trips = {title: {} for title in ROWS}
     for title, column, seconds in itertools.chain(measure_pontoon(network, options.pontoon), measure_etcd(network)):
         trips[title][column] = seconds / (2 * delay)

@@ -2,12 +2,39 @@
 
 import pytest
 
-from cluster import ROOT, run
+from cluster import PORT, ROOT, Connection, Programs, compiled, encode, eventually, run
 from harness import both_forms
 
 
 @pytest.mark.tools("redis", "valkey", "kvrocks", "node-applications")
-@both_forms(long=[pytest.mark.nightly, pytest.mark.tools("deployment", "python-clients", "node-clients")])
+@both_forms(long=[pytest.mark.nightly, pytest.mark.tools("network", "deployment", "python-clients", "node-clients")])
 def test_bench(pontoon, short):
-    tables = "proxy disk" if short else "summary compare commands leaderboard proxy zones search disk steps failover"
+    tables = "proxy disk" if short else "summary latency compare commands leaderboard proxy zones search disk steps failover"
     print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, *tables.split()))
+    if not short:
+        print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, "--baseline", pontoon, "speedups"))
+
+
+@pytest.mark.tools("redis")
+def test_generator():
+    def generate(seconds, *lines):
+        pipeline = b"".join(encode(line.split()) for line in lines).decode()
+        program = compiled(ROOT / "bench/generator.c", "generator", "-O2")
+        return map(float, run(program, "127.0.0.1", PORT, 1, 4, "keep", 1000, len(lines), pipeline, input=f"{seconds}\n").split())
+
+    with Programs() as programs:
+        programs.spawn("redis", ["redis-server", "--port", PORT, "--dir", programs.directory])
+        redis = eventually(lambda: Connection(PORT))
+        redis.call("SELECT", 1)
+        # This value takes several reads, and looks like error replies.
+        redis.call("SET", "large", "-\r\n" * 200_000)
+        lines = "SET __rand_1st__ 1", "GETDEL __rand_1st__", "INCR count", "MGET large missing"
+        pipelines, *_, nulls = generate(0.1, "MULTI", *lines, "EXEC")
+        assert pipelines == nulls == int(redis.call("GET", "count"))
+
+        # Without replicas, `WAIT` lasts until its timeout.
+        _, _, median_ms, _, _ = generate(0, "SET key value", "WAIT 1 100")
+        assert median_ms >= 99
+
+        with pytest.raises(AssertionError):
+            generate(0, "PING", "INCR large")
