@@ -40,6 +40,7 @@ impl<'a> Request<'a> {
         context.hold(all.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum())?;
         let mut arguments = Arguments::new(all);
         let mut request = Request { text: arguments.value("the query")?, options: QueryOptions::default() };
+        request.options.first_pending_field = context.index.first_pending_field();
         while let Some(keyword) = arguments.keyword() {
             let position = all.len() - arguments.rest().len() - 1;
             // Some options look up a field.

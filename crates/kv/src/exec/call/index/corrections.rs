@@ -32,10 +32,14 @@ impl StoredIndex {
         self.check_intact()?;
         let mut collector = Collector { index: self, corrections: Corrections::default(), analyzed_bytes: 0 };
         collector.add_due(call)?;
-        if self.state.is_backfilling() && last_field.unwrap_or(0) as u64 >= self.state.complete_fields {
+        if self.first_pending_field().is_some_and(|pending| last_field.unwrap_or(0) >= pending) {
             collector.add_unvisited(call)?;
         }
         Ok(collector.corrections)
+    }
+
+    pub(crate) fn first_pending_field(&self) -> Option<FieldId> {
+        self.state.is_backfilling().then_some(self.state.complete_fields as FieldId)
     }
 
     pub(super) fn check_intact(&self) -> Result<(), Failure> {
