@@ -2,11 +2,11 @@
 //!
 //! By the Cauchy-Schwarz inequality, rounding a vector changes its dot product with another by at
 //! most the length of the error times the other's length. The bounds also cover the floating-point
-//! error of [`measure`](crate::vector::measure), so they never exclude a true neighbor.
+//! error of [`measure`], so they never exclude a true neighbor.
 
 use std::{iter, ops::RangeInclusive};
 
-use crate::vector::{Metric, VectorFormat};
+use crate::vector::{Metric, VectorFormat, measure};
 
 /// The lengths at which no exact distance overflows, and underflow is negligible.
 const REGULAR_NORMS: RangeInclusive<f64> = 1e-12..=1e12;
@@ -47,12 +47,16 @@ pub(crate) struct Probe {
     metric: Metric,
     /// Twice the greatest relative error of a sum in 16 lanes of `f32`.
     tolerance: f64,
+    /// The exact distance of zero vectors, which are common placeholders and thus cause many ties.
+    zero_distance: f64,
 }
 
 impl Probe {
     pub(crate) fn new(format: VectorFormat, metric: Metric, vector: &[u8]) -> Probe {
         let tolerance = (format.dimensions / 16 + 40) as f64 * f64::from(f32::EPSILON);
-        Probe { sketch: round(format, vector, i16::MAX, |number| number as i16), metric, tolerance }
+        let zero_distance = measure(format.component, metric, vector)(&vec![0; vector.len()]);
+        let sketch = round(format, vector, i16::MAX, |number| number as i16);
+        Probe { sketch, metric, tolerance, zero_distance }
     }
 
     /// Returns the least and the greatest possible distance, where NaN is above all numbers.
@@ -65,14 +69,13 @@ impl Probe {
         let slack = own_norm * error + f64::from(own.error) * (norm + error);
         let norms = own_norm * norm;
         let (distance, slack) = match self.metric {
+            _ if norm == 0.0 => (self.zero_distance, 0.0),
             _ if norms.is_nan() => return (f64::NEG_INFINITY, f64::NAN),
             Metric::L2 => {
                 let squares = own_norm * own_norm + norm * norm;
                 (squares - 2.0 * product, 2.0 * (slack + tolerance * squares))
             }
-            // Applications use zero vectors as placeholders, so there can be many of these ties.
-            Metric::InnerProduct if norms == 0.0 => (1.0, 0.0),
-            Metric::Cosine if norms == 0.0 => (f64::NAN, 0.0),
+            _ if own_norm == 0.0 => (self.zero_distance, 0.0),
             Metric::InnerProduct => (1.0 - product, slack + tolerance * (1.0 + norms)),
             Metric::Cosine => (1.0 - product / norms, slack / norms + 2.0 * tolerance),
         };

@@ -75,6 +75,10 @@ fn a_search_reads_few_vectors() {
         for id in 0..1000 {
             index.insert(id, &format!("v {}", encode("FLOAT32", &noise(rng, 48))));
         }
+        // By L2, these placeholders are nearer than most vectors.
+        for id in 1000..1200 {
+            index.insert(id, &format!("v {}", encode("FLOAT32", &[0.0; 48])));
+        }
         for query in [noise(rng, 48), vec![0.0; 48]].map(|numbers| encode("FLOAT32", &numbers)) {
             index.run_every_plan(
                 search,
