@@ -91,17 +91,21 @@ fn query(rng: &mut Rng, depth: u64) -> String {
 fn random_index(rng: &mut Rng) -> MemoryIndex {
     let mut index = MemoryIndex::new(FIELDS);
     let gap_max = *rng.pick(&[1, 3, 200]);
-    let outdated = *rng.pick(&[0.0, 0.03]);
+    let outdated = *rng.pick(&[0.0, 0.03, 0.1]);
+    // Some plans apply only if every outdated document was deleted.
+    let rewrites = outdated > 0.0 && rng.one_in(2);
     let mut id = 0;
     for _ in 0..*rng.pick(&[3, 32, 100, 400]) {
         index.insert(id, &document(rng));
         if rng.chance(outdated) {
-            index.change(id, rng.one_in(2).then(|| document(rng)).as_deref());
+            index.change(id, (rewrites && rng.one_in(2)).then(|| document(rng)).as_deref());
         }
         id += 1 + rng.below(gap_max);
     }
-    if outdated > 0.0 {
+    if rewrites {
         index.change(id, Some(&document(rng)));
+    } else {
+        index.insert(id, &document(rng));
     }
     index
 }
@@ -209,15 +213,19 @@ fn ranking_and_counting_read_only_the_rows_of_the_reply() {
     }
     index.change(1999, None);
     // Matching and ranking each read the query's lists once, and ranking some of the lengths.
-    for (query, postings) in
-        [("red", 500), ("red | run | (bed x)", 3500), ("%led%", 1000), ("@g:{no} ~red", 1200)]
-    {
+    for (query, postings) in [
+        ("red", 500),
+        ("run | bed", 1000),
+        ("red | run | (bed x)", 3500),
+        ("%led%", 1000),
+        ("@g:{no} ~red", 1200),
+    ] {
         index.run_every_plan(search, &format!("`{query}` WITHSCORES {OPTIONS}"));
         let usage = index.usage;
         assert!(usage.rows == 10 && usage.postings < 2 * postings + 2000, "{query}: {usage:?}");
     }
     assert_eq!(index.search("red NOCONTENT LIMIT 0 1"), "500: 0");
-    assert_eq!(index.usage.postings, 2 * 500 + 32, "no later document can win, whatever its length");
+    assert_eq!(index.usage.postings, 500 + 2 * 32, "no later document can win, whatever its length");
     let counts = index.aggregate("* GROUPBY 1 @g REDUCE COUNT 0 AS c");
     assert_eq!((&counts[..], index.usage.rows), ("3: {g Yes c 667} {g no c 666} {g yes c 666}", 3));
     assert_eq!((&index.search("* LIMIT 0 0")[..], index.usage.postings), ("1999:", 32));

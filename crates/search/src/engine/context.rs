@@ -1,6 +1,6 @@
 //! A query's access to its index, and its memory account.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem};
 
 use super::selection::Keys;
 use crate::{Corrections, FieldId, Index, Meter, Pattern, Result, Row, Schema, Strategy, Unindexed};
@@ -9,6 +9,8 @@ use crate::{Corrections, FieldId, Index, Meter, Pattern, Result, Row, Schema, St
 const BYTES_PER_ELEMENT: usize = 16;
 /// Number of list names that are read at once.
 const NAMES_PER_BATCH: usize = 1024;
+/// Number of elements that a planned query reports at once. A report takes as long as an element.
+const ELEMENTS_PER_REPORT: u64 = 256;
 
 pub(super) struct Context<'a> {
     pub(super) index: &'a mut dyn Index,
@@ -22,12 +24,15 @@ pub(super) struct Context<'a> {
     last_row: Option<(u64, Row)>,
     held_bytes: usize,
     temporary_bytes: usize,
+    /// `None` if each element must be reported right away, because its price is frozen.
+    unreported_elements: Option<u64>,
 }
 
 impl<'a> Context<'a> {
     pub(super) fn new(index: &'a mut dyn Index, schema: &'a Schema) -> Self {
         let (hidden, unindexed, expansions) = Default::default();
         Context {
+            unreported_elements: (index.strategy() != Strategy::Fixed).then_some(0),
             index,
             schema,
             hidden,
@@ -124,8 +129,11 @@ impl<'a> Context<'a> {
 }
 
 impl Meter for Context<'_> {
+    #[inline]
     fn spend(&mut self, elements: u64) -> Result<()> {
-        self.index.spend(elements)
+        let Some(unreported) = &mut self.unreported_elements else { return self.index.spend(elements) };
+        *unreported += elements;
+        if *unreported < ELEMENTS_PER_REPORT { Ok(()) } else { self.index.spend(mem::take(unreported)) }
     }
 
     fn hold(&mut self, bytes: usize) -> Result<()> {

@@ -95,6 +95,7 @@ impl ListCursor {
     }
 
     /// Moves to the first posting at or after `id`, and returns its id.
+    #[inline]
     pub(super) fn seek(&mut self, context: &mut Context, id: u64) -> Result<u64> {
         if let Some(last) = self.batch.get(self.requested - 1)
             && last.id < id

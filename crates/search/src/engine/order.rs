@@ -41,7 +41,12 @@ pub(super) fn by_score(
 ) -> Result<Found> {
     scorer.use_postings(context)?;
     let (mut seen, mut top, mut floor) = (0, Top::new(page.end()), None);
-    while let Some(id) = selection.next(context)? {
+    let is_union = selection.is_union_of_lists(context);
+    while let Some(id) = match &mut scorer.ranker {
+        // The ranker reads the same lists as the selection, so one pass can do both jobs.
+        Some(ranker) if is_union => ranker.next_id(context)?,
+        _ => selection.next(context)?,
+    } {
         seen += 1;
         let score = scorer.score_next(context, id, floor)?;
         if floor.is_none_or(|floor| score > floor) {

@@ -7,7 +7,7 @@ use std::{cmp::Reverse, collections::BinaryHeap, ops::Range, ptr};
 
 use super::{
     context::Context,
-    cursor::ListCursor,
+    cursor::{END, ListCursor},
     distance::document_matches,
     score::{half_frequency, rarity, term_score},
 };
@@ -64,9 +64,23 @@ impl<'q> Ranker<'q> {
         }
         let mut lists = Vec::new();
         let formula = Formula::new(context, query, statistics, &mut lists)?;
-        let next_ids = (0..lists.len()).map(|position| Reverse((0, position))).collect();
+        let first_ids = lists.iter().map(|list| list.cursor.current().map_or(END, |posting| posting.id));
+        let next_ids = first_ids.zip(0..).map(Reverse).collect();
         let lengths = ListCursor::open(context, list::ALL)?;
         Ok(Some(Ranker { formula, statistics, lists, next_ids, hits: Vec::new(), lengths }))
+    }
+
+    /// Returns the first id in any list that hasn't been scored and isn't hidden.
+    pub(super) fn next_id(&mut self, context: &mut Context) -> Result<Option<u64>> {
+        while let Some(&Reverse((id, _))) = self.next_ids.peek()
+            && id != END
+        {
+            if !context.is_hidden(id) {
+                return Ok(Some(id));
+            }
+            self.find_hits(context, id)?;
+        }
+        Ok(None)
     }
 
     /// Implements [`Scorer::score_next`](super::score::Scorer::score_next) for a stored document.
@@ -94,7 +108,9 @@ impl<'q> Ranker<'q> {
         {
             context.spend(2)?;
             let List { cursor, weight, .. } = &mut self.lists[position];
-            cursor.seek(context, id)?;
+            if next_id < id {
+                cursor.seek(context, id)?;
+            }
             match (cursor.current().filter(|posting| posting.id == id), weight) {
                 (None, _) => {}
                 (Some(_), None) => self.hits.push((position, 1.0)),
@@ -131,9 +147,12 @@ impl<'q> Ranker<'q> {
             (Node::Weighted(weight, _), _) => {
                 score = weight * self.evaluate(context, &formula.children[0], id, half)?
             }
-            (node, _) => {
+            (node, mut rest) => {
                 context.spend(formula.children.len() as u64)?;
-                for child in formula.children.iter().filter(|child| !self.hits_of(child).is_empty()) {
+                while let [(first, _), ..] = rest {
+                    let child =
+                        &formula.children[formula.children.partition_point(|it| it.lists.end <= *first)];
+                    rest = &rest[self.hits_of(child).len()..];
                     let is_required = matches!(node, Node::And(_) | Node::Near { .. });
                     let verdict = if is_required { Verdict::Yes } else { self.verdict(child) };
                     if verdict == Verdict::Yes
@@ -158,6 +177,7 @@ impl<'q> Ranker<'q> {
         }
     }
 
+    #[inline]
     fn hits_of(&self, formula: &Formula) -> &[(usize, f64)] {
         let before = |end| self.hits.partition_point(|(position, _)| *position < end);
         &self.hits[before(formula.lists.start)..before(formula.lists.end)]

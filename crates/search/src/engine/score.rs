@@ -15,7 +15,7 @@ pub(super) struct Scorer<'q> {
     query: &'q Node,
     statistics: Statistics,
     list_lengths: BTreeMap<Vec<u8>, u64>,
-    ranker: Option<Ranker<'q>>,
+    pub(super) ranker: Option<Ranker<'q>>,
 }
 
 impl<'q> Scorer<'q> {

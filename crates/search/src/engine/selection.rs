@@ -87,6 +87,16 @@ impl<'q> Selection<'q> {
         Ok(if let Selection::Collected(members) = self { Some(members) } else { None })
     }
 
+    /// Whether exactly those documents are selected that are in a list of the query and not hidden.
+    pub(super) fn is_union_of_lists(&self, context: &Context) -> bool {
+        fn is_union(node: &Node) -> bool {
+            matches!(node, Node::Term(_) | Node::Pattern(_) | Node::Or(_) | Node::Weighted(..))
+                && node.children().iter().all(is_union)
+        }
+        let Selection::Filtered(filter) = self else { return false };
+        filter.keys.is_none() && context.unindexed.is_empty() && is_union(filter.node)
+    }
+
     /// Returns the number of documents if the filter selects all of them.
     pub(super) fn total_of_everything(&self, context: &Context) -> Option<u64> {
         let Selection::Filtered(filter) = self else { return None };
