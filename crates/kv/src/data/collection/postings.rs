@@ -202,12 +202,39 @@ fn encode_key((order, id): (u64, u64)) -> Vec<u8> {
     key
 }
 
-#[inline]
+#[inline(always)]
 fn decode_entry(key: &[u8], value: &[u8]) -> Option<ListEntry> {
-    let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
     let (order_len, rest) = key.split_first()?;
     let (order, rest) = rest.split_at_checked(usize::from(*order_len))?;
     let (id_len, id) = rest.split_first()?;
     let is_valid = id.len() == usize::from(*id_len) && id.len() < 8;
-    is_valid.then(|| ListEntry { order: number(order), id: number(id), value: number(value) })
+    is_valid.then_some(ListEntry { order: untrim(order)?, id: untrim(id)?, value: untrim(value)? })
+}
+
+/// The inverse of [`trim`]. A loop over the bytes would take a third of a list's reading time.
+#[inline(always)]
+fn untrim(bytes: &[u8]) -> Option<u64> {
+    let word = |bytes: [u8; 4]| u64::from(u32::from_be_bytes(bytes));
+    Some(match *bytes {
+        [] => 0,
+        [a] => a.into(),
+        [a, b] => word([0, 0, a, b]),
+        [a, b, c] => word([0, a, b, c]),
+        _ if bytes.len() > 8 => return None,
+        // The two words may overlap.
+        _ => word(*bytes.first_chunk()?) << (8 * (bytes.len() - 4)) | word(*bytes.last_chunk()?),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_of_every_length_survive_trimming() {
+        for number in (0..=64).map(|bits| 0xf1e2_d3c4_b5a6_9788_u64.unbounded_shr(bits)) {
+            assert_eq!(untrim(trim(&number.to_be_bytes())), Some(number));
+        }
+        assert_eq!(untrim(&[1; 9]), None);
+    }
 }
