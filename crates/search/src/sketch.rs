@@ -10,9 +10,6 @@ use crate::vector::{Metric, VectorFormat, measure};
 
 /// The lengths at which no exact distance overflows, and underflow is negligible.
 const REGULAR_NORMS: RangeInclusive<f64> = 1e-12..=1e12;
-/// Number of products whose sum fits into an `i32`.
-const BLOCK: usize = 512;
-const _: () = assert!(BLOCK * 127 * i16::MAX as usize <= i32::MAX as usize);
 
 /// An approximation of a vector. It's never stored, and never affects a result.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,7 +38,7 @@ impl Sketch {
     }
 }
 
-/// A query's vector, rounded to 16 bits so that it adds almost no error.
+/// A query's vector, rounded to at most 16 bits, so that it adds almost no error.
 pub(crate) struct Probe {
     sketch: Sketch<i16>,
     metric: Metric,
@@ -55,16 +52,18 @@ impl Probe {
     pub(crate) fn new(format: VectorFormat, metric: Metric, vector: &[u8]) -> Probe {
         let tolerance = (format.dimensions / 16 + 40) as f64 * f64::from(f32::EPSILON);
         let zero_distance = measure(format.component, metric, vector)(&vec![0; vector.len()]);
-        let sketch = round(format, vector, i16::MAX, |number| number as i16);
+        // No dot product may overflow. Even the longest vectors keep ten bits.
+        let max = i16::try_from(i32::MAX as usize / (127 * format.dimensions)).unwrap_or(i16::MAX);
+        let sketch = round(format, vector, max, |number| number as i16);
         Probe { sketch, metric, tolerance, zero_distance }
     }
 
     /// Returns the least and the greatest possible distance, where NaN is above all numbers.
+    #[inline]
     pub(crate) fn bounds(&self, other: &Sketch) -> (f64, f64) {
         let (own, tolerance) = (&self.sketch, self.tolerance);
+        let units = f64::from(dot(&own.components, &other.components));
         let (own_norm, norm, error) = (f64::from(own.norm), f64::from(other.norm), f64::from(other.error));
-        let blocks = iter::zip(own.components.chunks(BLOCK), other.components.chunks(BLOCK));
-        let units: f64 = blocks.map(|(own, other)| f64::from(dot(own, other))).sum();
         let product = units * f64::from(own.scale) * f64::from(other.scale);
         let slack = own_norm * error + f64::from(own.error) * (norm + error);
         let norms = own_norm * norm;
@@ -108,7 +107,6 @@ fn round<T: Copy + Into<f64>>(
     Sketch { components, scale, norm: norm as f32, error }
 }
 
-/// Returns the dot product of up to [`BLOCK`] components.
 fn dot(query: &[i16], vector: &[i8]) -> i32 {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") {
@@ -118,6 +116,8 @@ fn dot(query: &[i16], vector: &[i8]) -> i32 {
     dot_portable(query, vector)
 }
 
+/// Inlining this would make the AVX2 path save registers for it.
+#[inline(never)]
 fn dot_portable(query: &[i16], vector: &[i8]) -> i32 {
     iter::zip(query, vector).map(|(x, y)| i32::from(*x) * i32::from(*y)).fold(0, i32::wrapping_add)
 }
@@ -135,5 +135,6 @@ fn dot_avx2(query: &[i16], vector: &[i8]) -> i32 {
         sums = _mm256_add_epi32(sums, _mm256_madd_epi16(x, _mm256_cvtepi8_epi16(y)));
     }
     let sums = unsafe { transmute::<__m256i, [i32; 8]>(sums) };
-    sums.into_iter().fold(dot_portable(query_rest, rest), i32::wrapping_add)
+    let sum = sums.into_iter().fold(0, i32::wrapping_add);
+    if rest.is_empty() { sum } else { sum + dot_portable(query_rest, rest) }
 }

@@ -98,3 +98,16 @@ fn ties_take_bounded_memory() {
     assert_eq!(index.search("`*=>[KNN 2 @v $v]` NOCONTENT PARAMS 2 v 0 DIALECT 2"), "2: 9000 0");
     assert!(index.usage.peak_bytes < 500_000, "{:?}", index.usage);
 }
+
+#[test]
+fn the_greatest_dot_products_do_not_overflow() {
+    for dimensions in [516, 517, 1536, 32_768] {
+        let mut index = new_index("INT8", dimensions, "IP");
+        let vector = |number| encode("INT8", &vec![number; dimensions]);
+        for (id, number) in (0..).zip([-1.0, 0.0, 1.0]) {
+            index.insert(id, &format!("v {}", vector(number)));
+        }
+        let query = format!("`*=>[KNN 1 @v $v]` NOCONTENT PARAMS 2 v {} DIALECT 2", vector(1.0));
+        assert_eq!(index.search(&query), "1: 2", "{dimensions}");
+    }
+}
