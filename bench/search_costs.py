@@ -47,26 +47,30 @@ def started(cluster):
     return Target(cluster.port + 1, [cluster.processes[1].pid])
 
 
-def cpu_us(targets, count, command, is_right, in_flight=500, average=statistics.median):
-    """Sends `command(n)` for each n below `count`, in turns. Returns each target's CPU time per command."""
+def cpu_us(targets, count, command, is_right, in_flight=500):
+    """Sends `command(n)` for each n below `count`, in turns. Returns each target's median CPU time per command.
+
+    Only a target's own turns count, because idling next to a slow target can cost more than a fast query.
+    """
     connections = {name: target.connect() for name, target in targets.items()}
-    clocks = {name: [rates.usage(target).cpu_us] for name, target in targets.items()}
+    turns = {name: [] for name in targets}
     size = count // TURNS
     for turn in range(TURNS):
         numbers = range(turn * size, (turn + 1) * size)
         commands = [command(n) for n in numbers]
-        for name, connection in connections.items():
-            for n, reply in zip(numbers, pipelined(connection, commands, in_flight)):
-                assert is_right(n, reply), f"{name} sent a wrong reply to command {n}: {reply}"
         for name, target in targets.items():
-            clocks[name].append(rates.usage(target).cpu_us)
-    return {name: average([end - begin for begin, end in zip(own, own[1:])]) / size for name, own in clocks.items()}
+            before = rates.usage(target).cpu_us
+            for n, reply in zip(numbers, pipelined(connections[name], commands, in_flight)):
+                assert is_right(n, reply), f"{name} sent a wrong reply to command {n}: {reply}"
+            turns[name].append(rates.usage(target).cpu_us - before)
+    return {name: statistics.median(own) / size for name, own in turns.items()}
 
 
 def store(targets, count, fields):
-    # Use the mean, because the median would miss the few turns that include a flush.
-    command = lambda n: ["HSET", f"doc:{n}", *fields(n)]
-    return cpu_us(targets, count, command, lambda _, added: int(added) > 0, average=statistics.mean)
+    """Returns each target's mean CPU time per write, including the flushes between its turns."""
+    before = {name: rates.usage(target).cpu_us for name, target in targets.items()}
+    cpu_us(targets, count, lambda n: ["HSET", f"doc:{n}", *fields(n)], lambda _, added: int(added) > 0)
+    return {name: (rates.usage(target).cpu_us - before[name]) / count for name, target in targets.items()}
 
 
 def tags(options, count):
