@@ -15,7 +15,7 @@ pub(super) const END: u64 = u64::MAX;
 /// Number of postings that are read at once: after a long jump, at first, and at most.
 const BATCH_MIN: usize = 4;
 const BATCH_FIRST: usize = 32;
-pub(super) const BATCH_MAX: usize = 256;
+const BATCH_MAX: usize = 256;
 /// A scan can read more, because it keeps no batch.
 pub(super) const SCAN_BATCH: usize = 1024;
 const POSTING_BYTES: usize = 24;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, vec};
 use super::{
     columns::Source,
     context::Context,
-    cursor::{BATCH_MAX, Cursor, END, ListCursor, scan},
+    cursor::{Cursor, END, ListCursor, scan},
     distance::document_matches,
     fixed,
     members::Members,
@@ -165,19 +165,14 @@ impl Filter<'_> {
             })?;
             return nearest.finish(context);
         }
-        let mut batch = Vec::with_capacity(BATCH_MAX);
         while let Some(id) = self.next(context)? {
             if context.unindexed.contains_key(&id) {
                 nearest.add_unindexed(context, id)?;
             } else {
-                batch.extend(self.universe.as_ref().and_then(ListCursor::current));
-            }
-            if batch.len() == BATCH_MAX {
-                nearest.add_stored(context, &batch)?;
-                batch.clear();
+                nearest
+                    .add_stored(context, self.universe.as_ref().and_then(ListCursor::current).as_slice())?;
             }
         }
-        nearest.add_stored(context, &batch)?;
         nearest.finish(context)
     }
 }

@@ -191,12 +191,9 @@ impl Call<'_, '_> {
         format: VectorFormat,
         visit: VisitSketch,
     ) -> Result<(), Failure> {
-        for postings in postings.chunks(256) {
-            self.spend(postings.len() as u64)?;
-            let ids: Vec<ValueId> = postings.iter().map(|posting| ValueId(posting.value)).collect();
-            self.reader().sketches(&ids, format, visit)?;
-        }
-        Ok(())
+        self.spend(postings.len() as u64)?;
+        let ids: Vec<ValueId> = postings.iter().map(|posting| ValueId(posting.value)).collect();
+        Ok(self.reader().sketches(&ids, format, visit)?)
     }
 
     /// Runs `work` at the time of the last applied entry, so that no expiry is
