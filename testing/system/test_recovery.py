@@ -65,6 +65,12 @@ def test_recovery_runbook(cluster):
     run("mount", "-o", "remount,size=4g", volumes[chosen])
     on(chosen, recover)
 
+    # Repeating it needs room for only two copies, even if the first result has grown.
+    (volumes[chosen] / "state/growth").write_bytes(bytes(32 << 20))
+    run("mount", "-o", f"remount,size={disk_bytes(volumes[chosen]) + (10 << 20)}", volumes[chosen])
+    on(chosen, recover.replace("--accept-loss", "--accept-loss --again"))
+    run("mount", "-o", "remount,size=4g", volumes[chosen])
+
     for server in chosen, *others:
         start(server)
         cluster.leader([chosen])

@@ -141,6 +141,11 @@ fn a_request_that_stops_all_servers_is_skipped() {
     expect(&cluster, &format!("{recover} --skip {request}"), true, "EVAL \"poison\"");
     expect(&cluster, recover, false, "has already been recovered");
     expect(&cluster, &format!("{recover} --again"), false, &format!("--skip {request}"));
+    let other_slots = format!("{recover} --again --skip {request} --slots 5-9");
+    expect(&cluster, &other_slots, false, "nothing was done");
+    expect(&cluster, "inspect data-1", true, "server      5");
+    // An interruption while the earlier result is being deleted.
+    fs::remove_file(cluster.data(1).join("identity")).unwrap();
     expect(&cluster, "serve --data data-1", false, "`pontoon recover` was interrupted");
     expect(&cluster, &format!("{recover} --again --skip {request}"), true, "data-1/before-recovery");
     begin(&mut cluster);

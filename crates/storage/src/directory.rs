@@ -115,8 +115,9 @@ pub enum DirectoryError {
     HalfRecovered(PathBuf),
     /// The directory still has the old files from a completed recovery.
     #[error(
-        "nothing was done, because {path} has already been recovered. To recover its current data, delete \
-         {path}/{BEFORE_RECOVERY} first. To repeat the earlier recovery and lose all writes since, add --again",
+        "nothing was done, because {path} has already been recovered, so you can start its server. To recover \
+         its current data, delete {path}/{BEFORE_RECOVERY} first. To repeat the earlier recovery and lose \
+         all writes since, add --again",
         path = .0.display()
     )]
     Recovered(PathBuf),

@@ -275,7 +275,8 @@ pub fn recover(
         Target::Empty(data) => NewCluster::create(data, group)?,
         Target::InPlace(old) => NewCluster::within(UnfinishedDirectory::replacing(old)?, group),
     };
-    let (needed_bytes, free_bytes) = (survivor.data_bytes() + SPARE_BYTES, new.directory.free_bytes()?);
+    let needed_bytes = survivor.data_bytes() + SPARE_BYTES;
+    let free_bytes = new.directory.make_room(needed_bytes)?;
     if free_bytes < needed_bytes {
         return Err(Error::NoSpace { needed_bytes, free_bytes });
     }

@@ -10,6 +10,8 @@
 //! | 4. Move the new `identity` into place. | `before-recovery` | starts from the new files |
 //!
 //! After a crash, the next attempt completes step 2 if it has begun, and then starts over.
+//!
+//! A repeated recovery already has the old files aside, so its step 2 deletes the earlier result.
 
 use std::{
     fs::{self, File},
@@ -67,20 +69,22 @@ impl InPlace {
         if self.is_repeated { self.path.join(BEFORE_RECOVERY) } else { self.path.clone() }
     }
 
-    /// Deletes the files that an earlier attempt has moved into place.
-    pub(super) fn discard_earlier_result(&self) -> Result<(), DirectoryError> {
-        if self.is_repeated {
-            for name in ENTRIES {
-                remove(&self.path.join(name))?;
-                sync(&self.path)?;
-            }
-        }
-        Ok(())
+    /// The size of the files that an earlier attempt has moved into place.
+    pub(super) fn earlier_result_bytes(&self) -> u64 {
+        let bytes = |name| disk::used_bytes(&self.path.join(name)).unwrap_or(0);
+        if self.is_repeated { bytes(LOG) + bytes(STATE) } else { 0 }
     }
 
     /// Makes way for the new files.
     pub(super) fn vacate(&self) -> Result<(), DirectoryError> {
-        if self.is_repeated { Ok(()) } else { move_aside(&self.path) }
+        if !self.is_repeated {
+            return move_aside(&self.path);
+        }
+        for name in ENTRIES {
+            remove(&self.path.join(name))?;
+            sync(&self.path)?;
+        }
+        Ok(())
     }
 }
 

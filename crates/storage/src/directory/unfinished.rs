@@ -63,15 +63,22 @@ impl UnfinishedDirectory {
 
     /// Starts building the files that will replace those of a stopped server.
     pub(crate) fn replacing(old: InPlace) -> Result<UnfinishedDirectory, DirectoryError> {
-        old.discard_earlier_result()?;
         let files = old.path.join(UNFINISHED);
         remove(&files)?;
         fs::create_dir(&files).map_err(failed(&files))?;
         Ok(UnfinishedDirectory { path: old.path.clone(), files, destination: Destination::InPlace(old) })
     }
 
-    pub(crate) fn free_bytes(&self) -> Result<u64, DirectoryError> {
-        disk::free_bytes(&self.path).map_err(failed(&self.path))
+    /// Returns the space that the new files can have. An earlier recovery's result may have newer
+    /// writes, so it's deleted now only if that is both necessary and enough for `needed_bytes`.
+    pub(crate) fn make_room(&self, needed_bytes: u64) -> Result<u64, DirectoryError> {
+        let free_bytes = disk::free_bytes(&self.path).map_err(failed(&self.path))?;
+        let Destination::InPlace(old) = &self.destination else { return Ok(free_bytes) };
+        let room_bytes = free_bytes + old.earlier_result_bytes();
+        if free_bytes < needed_bytes && needed_bytes <= room_bytes {
+            old.vacate()?;
+        }
+        Ok(room_bytes)
     }
 
     pub(crate) fn state(&self, group: GroupId) -> PathBuf {
