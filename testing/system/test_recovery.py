@@ -59,6 +59,9 @@ def test_recovery_runbook(cluster):
         on(server, move_aside)
 
     files = sorted(os.listdir(volumes[chosen]))
+    assert "mount point" in on(chosen, "cd /var/lib/pontoon; mount --bind log log\n" + recover, status=1)
+    assert "symbolic link" in on(chosen, "cd /var/lib/pontoon; mv log moved; ln -s moved log\n" + recover, status=1)
+    on(chosen, "cd /var/lib/pontoon; rm log; mv moved log")
     run("mount", "-o", f"remount,size={disk_bytes(volumes[chosen]) + (10 << 20)}", volumes[chosen])
     assert "enlarge the volume" in on(chosen, recover, status=1)
     assert sorted(os.listdir(volumes[chosen])) == files

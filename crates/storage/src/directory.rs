@@ -124,6 +124,13 @@ pub enum DirectoryError {
     /// There are no old files from which to repeat a recovery.
     #[error("nothing was done, because {} has no files from before a recovery: omit --again", .0.display())]
     NotRecovered(PathBuf),
+    /// A recovery in place couldn't move this subdirectory.
+    #[error(
+        "nothing was done, because {} is a mount point or a symbolic link: recover to a new directory with \
+         --data",
+        .0.display()
+    )]
+    Elsewhere(PathBuf),
     /// The directory belongs to a different server.
     #[error(
         "the data directory {} belongs to server {found}, not to server {wanted}: start this server with its own directory (--data) \

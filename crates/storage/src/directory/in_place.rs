@@ -15,6 +15,7 @@
 
 use std::{
     fs::{self, File},
+    io::ErrorKind,
     path::{Path, PathBuf},
 };
 
@@ -44,8 +45,8 @@ impl InPlace {
     ///
     /// # Errors
     ///
-    /// Fails if the directory has no data or is in use, or if it has been recovered before and
-    /// `again` is false, or vice versa.
+    /// Fails if the directory has no data, is in use or keeps some files elsewhere, or if it has
+    /// been recovered before and `again` is false, or vice versa.
     pub fn lock(path: &Path, again: bool) -> Result<InPlace, DirectoryError> {
         let has = |name| exists(&path.join(name));
         if !(has(IDENTITY)? || has(MOVING)? || has(BEFORE_RECOVERY)?) {
@@ -53,6 +54,9 @@ impl InPlace {
         }
         let lock = disk::lock(path).map_err(failed(&path.join(disk::LOCK)))?;
         let lock = lock.ok_or_else(|| DirectoryError::Locked(path.to_owned()))?;
+        if let Some(name) = [LOG, STATE].into_iter().find(|name| is_elsewhere(path, name)) {
+            return Err(DirectoryError::Elsewhere(path.join(name)));
+        }
         if has(MOVING)? {
             move_aside(path)?;
         }
@@ -86,6 +90,15 @@ impl InPlace {
         }
         Ok(())
     }
+}
+
+/// Whether a subdirectory is a mount point, which can't be moved, or a link, which moving may
+/// break.
+fn is_elsewhere(path: &Path, name: &str) -> bool {
+    // A bind mount can have its parent's device number. But a rename compares the mounts before it
+    // looks for the file.
+    let probe = fs::rename(path.join(name).join("no-such-file"), path.join("no-such-file"));
+    path.join(name).is_symlink() || probe.is_err_and(|error| error.kind() == ErrorKind::CrossesDevices)
 }
 
 fn move_aside(path: &Path) -> Result<(), DirectoryError> {
