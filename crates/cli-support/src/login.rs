@@ -60,7 +60,7 @@ pub fn from_environment(variable: &str) -> Option<String> {
 /// Returns an error if the file is unreadable or isn't valid UTF-8.
 pub fn read_argument(path: &str) -> Result<Reloaded<String>, String> {
     let path = PathBuf::from(path);
-    Reloaded::follow("password", vec![path.clone()], move || read(&path))
+    Reloaded::follow("password", vec![path.clone()], move |_| read(&path))
 }
 
 /// Reads a password or secret from a file, ignoring trailing newlines.

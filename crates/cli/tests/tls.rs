@@ -1,9 +1,15 @@
 //! Client commands over TLS, and `pontoon cert`.
 
-use std::{fs, os::unix::fs::PermissionsExt, path::Path};
+use std::{
+    fs,
+    os::unix::fs::PermissionsExt,
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
 use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
+use rcgen::{CertificateParams, KeyPair};
 use tempfile::TempDir;
 
 use crate::support::{Cluster, Ended, http_get, pontoon, proxy::Proxy, wait_until, write_certificate};
@@ -159,6 +165,36 @@ fn a_proxy_follows_its_certificate_ca_and_password_files() {
     assert_eq!(proxy.connect().ask("INCR counter"), Reply::Integer(2));
     proxy.process.signal(Signal::SIGTERM);
     assert!(proxy.stop().success(), "the reloading threads leave signals alone");
+}
+
+#[test]
+fn an_unusable_renewal_is_reported_and_not_used() {
+    let directory = TempDir::new().unwrap();
+    let [certificate, key] = write_certificate(directory.path(), "127.0.0.1");
+    let first = format!("{certificate}.first");
+    fs::copy(&certificate, &first).unwrap();
+    let cluster = Cluster::start(1, &["--tls-cert-file", &certificate, "--tls-key-file", &key]);
+    cluster.await_leader();
+    let key = KeyPair::from_pem(&fs::read_to_string(key).unwrap()).unwrap();
+    let day = Duration::from_secs(24 * 3600);
+    let valid_from = |start: SystemTime| {
+        let mut parameters = CertificateParams::new(["127.0.0.1".to_string()]).unwrap();
+        parameters.not_before = start.into();
+        parameters.not_after = (start + day).into();
+        parameters.self_signed(&key).unwrap().pem()
+    };
+    for (pem, report) in [
+        ("an unfinished copy".to_string(), "no PEM certificate found"),
+        (valid_from(SystemTime::now() - 2 * day), "it has expired"),
+        (valid_from(SystemTime::now() + day), "valid yet"),
+    ] {
+        fs::write(&certificate, pem).unwrap();
+        cluster.await_log(1, report);
+        cluster.run(&["put", "k", "v", "--tls-ca-cert-file", &first]).expect(0, &[]);
+    }
+    fs::write(&certificate, valid_from(SystemTime::now() + Duration::from_secs(3))).unwrap();
+    cluster.await_log(1, "reloaded the TLS certificate");
+    cluster.run(&["put", "k", "v", "--tls-ca-cert-file", &certificate]).expect(0, &[]);
 }
 
 fn cert(directory: &Path, subjects: &[&str]) -> Ended {

@@ -15,6 +15,6 @@ pub mod tls;
 mod transport;
 pub mod unauthenticated;
 
-pub use reload::Reloaded;
+pub use reload::{Load, Reloaded};
 pub use socket::set_client_options;
 pub use transport::{Stream, Streams, Transport};

@@ -8,13 +8,12 @@ use std::{
     fs::File,
     io::{self, Read, Write},
     path::PathBuf,
-    sync::{Arc, Weak},
     thread,
     time::Duration,
 };
 
 use nix::sys::signal::{SigSet, SigmaskHow};
-use parking_lot::Mutex;
+use tokio::sync::watch;
 use tracing::{dispatcher, subscriber::NoSubscriber};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -25,9 +24,18 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 /// A value that is loaded again within a second after one of its files changes. Clones share the
 /// value, and `From` creates one that never changes.
 #[derive(Clone)]
-pub struct Reloaded<T>(Arc<Mutex<T>>);
+pub struct Reloaded<T>(watch::Receiver<T>);
 
-impl<T: Clone + Send + 'static> Reloaded<T> {
+/// Why a value is being loaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Load {
+    /// The process is starting, so an error stops it.
+    First,
+    /// The files have changed, and an error keeps the previous value.
+    Replacement,
+}
+
+impl<T: Clone + Send + Sync + 'static> Reloaded<T> {
     /// Calls `load` now, and on a background thread after every change to `files`. If a new file is
     /// empty or invalid, the previous value stays in use. `subject` names the value in the log.
     ///
@@ -39,30 +47,29 @@ impl<T: Clone + Send + 'static> Reloaded<T> {
     pub fn follow<E: Display>(
         subject: &'static str,
         files: Vec<PathBuf>,
-        load: impl Fn() -> Result<T, E> + Send + 'static,
+        load: impl Fn(Load) -> Result<T, E> + Send + 'static,
     ) -> Result<Reloaded<T>, E> {
         if files.is_empty() || !files.iter().all(|file| file.is_file()) {
-            return load().map(Reloaded::from);
+            return load(Load::First).map(Reloaded::from);
         }
         // The files are read before each load, so a change during the load causes another one.
-        let watch = Watch { seen: contents(&files), files, load };
-        let reloaded = Reloaded::from((watch.load)()?);
-        let value = Arc::downgrade(&reloaded.0);
+        let watch = Watch { seen: contents(&files), has_failed: false, files, load };
+        let (value, receiver) = watch::channel((watch.load)(Load::First)?);
         if let Err(error) = spawn_without_signals(move || watch.run(subject, &value)) {
             warn(subject, &error.to_string());
         }
-        Ok(reloaded)
+        Ok(Reloaded(receiver))
     }
 
     /// Returns the current value, without waiting for a disk.
     pub fn get(&self) -> T {
-        self.0.lock().clone()
+        self.0.borrow().clone()
     }
 }
 
 impl<T> From<T> for Reloaded<T> {
     fn from(value: T) -> Reloaded<T> {
-        Reloaded(Arc::new(Mutex::new(value)))
+        Reloaded(watch::channel(value).1)
     }
 }
 
@@ -76,37 +83,47 @@ impl<T> fmt::Debug for Reloaded<T> {
 struct Watch<F> {
     files: Vec<PathBuf>,
     seen: Vec<Option<Vec<u8>>>,
+    /// Whether loading `seen` has failed.
+    has_failed: bool,
     load: F,
 }
 
-impl<T, E: Display, F: Fn() -> Result<T, E>> Watch<F> {
-    fn run(mut self, subject: &str, value: &Weak<Mutex<T>>) {
+impl<T, E: Display, F: Fn(Load) -> Result<T, E>> Watch<F> {
+    fn run(mut self, subject: &str, value: &watch::Sender<T>) {
         loop {
             thread::sleep(POLL_INTERVAL);
-            let Some(value) = value.upgrade() else { return };
+            if value.is_closed() {
+                return;
+            }
             match self.poll() {
                 None => {}
                 Some(Err(error)) => warn(subject, &error),
                 Some(Ok(new)) => {
-                    *value.lock() = new;
+                    value.send_replace(new);
                     tracing::info!("reloaded the {subject}");
                 }
             }
         }
     }
 
-    /// Loads the value if the files have changed since the previous call.
+    /// Loads the value if the files have changed since the previous call. A failure is reported
+    /// once, but retried, because its cause may pass, as for a certificate that isn't valid yet.
     fn poll(&mut self) -> Option<Result<T, String>> {
         let current = contents(&self.files);
-        if current == self.seen {
+        let has_changed = current != self.seen;
+        if !has_changed && !self.has_failed {
             return None;
         }
         self.seen = current;
-        // A file is empty while it's being overwritten, and that would pass for a password.
-        Some(match self.seen.iter().position(|bytes| bytes.as_ref().is_some_and(Vec::is_empty)) {
+        // A file is empty while it's being overwritten, and blank after `echo $UNSET`. Both would
+        // pass for a password.
+        let is_blank = |bytes: &Vec<u8>| bytes.trim_ascii().is_empty();
+        let loaded = match self.seen.iter().position(|bytes| bytes.as_ref().is_some_and(is_blank)) {
             Some(at) => Err(format!("{} is empty", self.files[at].display())),
-            None => (self.load)().map_err(|error| error.to_string()),
-        })
+            None => (self.load)(Load::Replacement).map_err(|error| error.to_string()),
+        };
+        self.has_failed = loaded.is_err();
+        (has_changed || loaded.is_ok()).then_some(loaded)
     }
 }
 
@@ -150,8 +167,11 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("password");
         let files = vec![file.clone()];
-        let mut watch = Watch { seen: contents(&files), files, load: || fs::read_to_string(&file) };
-        for (bytes, loaded) in [(&b"a"[..], Some("a")), (b"", None), (b"\xff", None), (b"b", Some("b"))] {
+        let mut watch =
+            Watch { seen: contents(&files), has_failed: false, files, load: |_| fs::read_to_string(&file) };
+        for (bytes, loaded) in
+            [(&b"a"[..], Some("a")), (b"", None), (b"\n", None), (b"\xff", None), (b"b", Some("b"))]
+        {
             fs::write(&file, bytes).unwrap();
             assert_eq!(watch.poll().expect("a change").ok().as_deref(), loaded);
             assert_eq!(watch.poll(), None);

@@ -7,6 +7,7 @@ mod detection;
 use std::{
     fmt::Display,
     fs,
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
@@ -27,7 +28,7 @@ pub use self::{
     client_certificates::CertificateUse,
     detection::{is_local, is_offered},
 };
-use crate::Reloaded;
+use crate::{Load, Reloaded};
 
 /// A certificate, private key or CA file can't be read or is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -52,6 +53,17 @@ impl PemFile {
 
     fn read<T>(&self, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, TlsError> {
         fs::read(&self.path).map_err(text).and_then(|pem| parse(&pem)).map_err(|reason| self.error(reason))
+    }
+
+    /// Reads this process's own certificate chain. One that every peer would refuse doesn't replace
+    /// the previous one. It doesn't prevent a start, because a server can still replicate with it.
+    fn read_chain(&self, occasion: Load) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let (chain, now) = (self.read(certificates)?, SystemTime::now());
+        match (occasion, validity(&chain[0])) {
+            (Load::Replacement, Some(valid)) if now < valid.start => Err(self.error("it isn't valid yet")),
+            (Load::Replacement, Some(valid)) if valid.end < now => Err(self.error("it has expired")),
+            _ => Ok(chain),
+        }
     }
 
     fn error(&self, reason: impl Display) -> TlsError {
@@ -80,7 +92,7 @@ pub fn follow_client_files(
 ) -> Result<Reloaded<Arc<ClientConfig>>, TlsError> {
     let ca = if let Trust::File(file) = &trust { Some(file) } else { None };
     let paths = own.iter().flatten().chain(ca).map(|file| file.path.clone()).collect();
-    Reloaded::follow("TLS client configuration", paths, move || {
+    Reloaded::follow("TLS client configuration", paths, move |occasion| {
         let roots = match &trust {
             Trust::File(file) => file.read(trust_store)?,
             Trust::Roots(roots) => roots.clone(),
@@ -88,7 +100,7 @@ pub fn follow_client_files(
         let Some([certificate, key]) = &own else {
             return Ok(client_config(roots, None).expect("only a private key can be unusable"));
         };
-        let own = (certificate.read(certificates)?, key.read(private_key)?);
+        let own = (certificate.read_chain(occasion)?, key.read(private_key)?);
         client_config(roots, Some(own)).map_err(|reason| key.error(reason))
     })
 }
@@ -115,12 +127,16 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> 
 
 /// Returns the earliest expiry time among these certificates, or `None` if none can be parsed.
 pub fn expiry(certificates: &[CertificateDer<'_>]) -> Option<SystemTime> {
-    let expiry = |certificate: &CertificateDer<'_>| {
-        let validity = elements(&field(certificate, VALIDITY)?)?;
-        let seconds = parse_der(validity.get(1)?, unix_time).ok()?;
-        SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds.try_into().ok()?))
+    certificates.iter().filter_map(validity).map(|valid| valid.end).min()
+}
+
+fn validity(certificate: &CertificateDer<'_>) -> Option<Range<SystemTime>> {
+    let times = elements(&field(certificate, VALIDITY)?)?;
+    let time = |at: usize| {
+        let seconds = parse_der(times.get(at)?, unix_time).ok()?;
+        SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds.try_into().unwrap_or(0)))
     };
-    certificates.iter().filter_map(expiry).min()
+    Some(time(0)?..time(1)?)
 }
 
 /// Positions among the fields of a certificate (RFC 5280, section 4.1).

@@ -36,11 +36,6 @@ async fn a_changed_certificate_needs_no_restart() {
     let server = start(authority.files(&directory)).await;
     let mut old = authority.connect(&server, None).await.expect("the certificate is valid");
     let first = certificate_of(&old);
-    fs::write(directory.path().join("key.pem"), "an unfinished copy").expect("a writable file");
-    // The files are polled every second of real time.
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    authority.connect(&server, None).await.expect("the previous certificate stays in use");
-
     authority.files(&directory);
     loop {
         tokio::time::sleep(Duration::from_millis(100)).await;

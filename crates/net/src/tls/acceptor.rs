@@ -25,7 +25,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use super::{
     CertificateUse, PemFile, TlsError, client_certificates::ClientCertificates, is_local, is_offered,
 };
-use crate::{Reloaded, tls};
+use crate::{Load, Reloaded, tls};
 
 /// Timeout for a handshake, so that an attacker can't hold a connection for longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -81,7 +81,8 @@ impl Acceptor {
             (PemFile::new(flags[0], &files.certificate), PemFile::new(flags[1], &files.key));
         let client_ca = files.client_ca.as_ref().map(|path| PemFile::new(flags[2], path));
         let paths = [&files.certificate, &files.key].into_iter().chain(&files.client_ca).cloned().collect();
-        let load = move || load(&certificate, &key, client_ca.as_ref(), advertised.as_deref());
+        let load =
+            move |occasion| load(occasion, &certificate, &key, client_ca.as_ref(), advertised.as_deref());
         Ok(Acceptor {
             current: Reloaded::follow("TLS certificate", paths, load)?,
             verifies_clients: files.client_ca.is_some(),
@@ -141,12 +142,13 @@ impl Acceptor {
 }
 
 fn load(
+    occasion: Load,
     certificate: &PemFile,
     key: &PemFile,
     client_ca: Option<&PemFile>,
     advertised: Option<&str>,
 ) -> Result<Loaded, TlsError> {
-    let certificates = certificate.read(tls::certificates)?;
+    let certificates = certificate.read_chain(occasion)?;
     let expiry = tls::expiry(&certificates);
     let covers_address = advertised.is_none_or(|address| tls::covers(&certificates[0], address));
     let config = ServerConfig::builder_with_provider(tls::provider())
