@@ -210,6 +210,27 @@ fn a_password_for_a_running_cluster_reaches_all_servers() {
 }
 
 #[test]
+fn a_password_file_counts_until_a_password_is_stored() {
+    let mut cluster = Cluster::stopped(3, 3, &[]);
+    let file = cluster.path("password");
+    fs::write(&file, "mistake").unwrap();
+    cluster.set_flags(&["--password-file", file.to_str().unwrap()]);
+    cluster.restart(1);
+    cluster.await_log(1, "recovered");
+    fs::write(&file, "sesame").unwrap();
+    cluster.await_log(1, "reloaded the password");
+    cluster.password = Some("sesame");
+    cluster.set_flags(&[]);
+    cluster.restart(2);
+    cluster.restart(3);
+    cluster.wait_until("it's stored", || cluster.connect(3).try_call(&["AUTH", "sesame"]) == Some(Reply::Ok));
+
+    fs::write(&file, "other").unwrap();
+    cluster.await_log(1, "the configured password is ignored");
+    log_in(cluster.port(1), "default", "sesame");
+}
+
+#[test]
 fn a_restarted_server_can_replace_a_lost_password() {
     let mut cluster = Cluster::start(3, &[]);
     let mut root = cluster.connect(2);

@@ -65,7 +65,23 @@ impl<T: Clone + Send + Sync + 'static> Reloaded<T> {
     pub fn get(&self) -> T {
         self.0.borrow().clone()
     }
+
+    /// Waits for a reload, and returns the new value. Returns `None` if the value never changes.
+    pub async fn changed(&mut self) -> Option<T> {
+        self.0.changed().await.ok()?;
+        Some(self.get())
+    }
 }
+
+/// Compares the current values.
+impl<T: Clone + PartialEq> PartialEq for Reloaded<T> {
+    fn eq(&self, other: &Reloaded<T>) -> bool {
+        let own = self.0.borrow().clone();
+        own == *other.0.borrow()
+    }
+}
+
+impl<T: Clone + Eq> Eq for Reloaded<T> {}
 
 impl<T> From<T> for Reloaded<T> {
     fn from(value: T) -> Reloaded<T> {

@@ -182,7 +182,7 @@ impl Server {
         let (stop, mut stopped) = watch::channel(false);
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
         service.peers.get_or_init(|| peers.clone());
-        runtime.spawn(first_users::set_first_password(service.clone()));
+        runtime.spawn(first_users::follow_password(service.clone()));
         if let Some(admin) = &admin {
             admin.open(service.clone());
         }

@@ -11,7 +11,7 @@ use std::{
 };
 
 use pontoon_kv::{Addresses, DirectoryId, GroupId, Index, Limits, MemberPurpose, NodeId, Setting};
-use pontoon_net::tls::TlsFiles;
+use pontoon_net::{Reloaded, tls::TlsFiles};
 use pontoon_replica::Config;
 use pontoon_resp::{Address, cluster::ShardId};
 use pontoon_storage::{DataDirectory, DirectoryError, Owner};
@@ -112,7 +112,7 @@ pub struct Settings {
     /// The server's certificate, if clients can use TLS.
     pub tls: Option<TlsFiles>,
     /// Password of the `default` user, until the cluster has stored a password for this user.
-    pub password: Option<String>,
+    pub password: Option<Reloaded<String>>,
     /// Whether `password` replaces the one that the cluster has stored.
     pub resets_default_user: bool,
     /// Whether clients on other machines may connect even if they need no password.

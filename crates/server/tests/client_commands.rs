@@ -351,7 +351,8 @@ async fn hello_switches_the_protocol_starting_with_its_own_reply() {
 
 #[tokio::test]
 async fn nothing_is_executed_without_the_password() {
-    let server = Server::with(Settings { password: Some("secret".to_string()), ..settings() }, 16).await;
+    let server =
+        Server::with(Settings { password: Some("secret".to_string().into()), ..settings() }, 16).await;
     let mut client = server.connect().await;
     let wrong = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
     let required = "-NOAUTH Authentication required.\r\n";

@@ -26,7 +26,7 @@ async fn a_web_page_cannot_send_commands() {
 
 #[tokio::test]
 async fn a_client_with_the_password_evicts_an_unauthenticated_one() {
-    let settings = Settings { password: Some("sesame".to_string()), connections_max: 3, ..settings() };
+    let settings = Settings { password: Some("sesame".to_string().into()), connections_max: 3, ..settings() };
     let server = Server::with(settings, 16).await;
     let mut strangers = Vec::new();
     for _ in 0..3 {
@@ -93,7 +93,7 @@ async fn the_acl_log_remembers_the_latest_128_refusals() {
 #[tokio::test]
 async fn reading_the_ids_needs_neither_a_login_nor_the_core() {
     let mut settings = settings();
-    settings.password = Some("sesame".to_string());
+    settings.password = Some("sesame".to_string().into());
     let reply = format!("*4\r\n$-1\r\n:{}\r\n:0\r\n:16383\r\n", settings.node);
     let server = Server::with(settings, 16).await;
     server.connect().await.ask(&["PONTOON", "ID"], &reply).await;

@@ -12,6 +12,7 @@ use pontoon_cli_support::{
     terminal::units::{ByteSize, HumanDuration},
 };
 use pontoon_kv::{MemberPurpose, NodeId};
+use pontoon_net::Reloaded;
 use pontoon_resp::{
     Address,
     cluster::{ShardId, Slot},
@@ -53,7 +54,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
     }
     let tls = tls_files(&raw)?;
     let identifies_clients = tls.as_ref().is_some_and(|files| files.client_ca.is_some());
-    let password = secret("password", raw.password.clone(), raw.password_file.as_deref(), 1)?;
+    let password = password(&raw)?;
     if raw.reset_default_user && password.is_none() {
         return Err("--reset-default-user needs the new password: set --password-file".to_string());
     }
@@ -301,6 +302,17 @@ fn cluster_secrets(
              members"
         )),
     }
+}
+
+/// Returns the `default` user's initial password, which follows its file.
+fn password(raw: &RawSettings) -> Result<Option<Reloaded<String>>, String> {
+    let (given, file) = (raw.password.clone(), raw.password_file.clone());
+    if given.is_none() && file.is_none() {
+        return Ok(None);
+    }
+    let files = Vec::from_iter(file.clone());
+    let load = move |_| secret("password", given.clone(), file.as_deref(), 1).map(Option::unwrap_or_default);
+    Reloaded::follow("password", files, load).map(Some)
 }
 
 /// Returns the password or secret `name`: either `given` or the contents of `file`.

@@ -8,6 +8,7 @@ use pontoon_kv::{
     Change,
     acl::{DEFAULT_USER, UserChange, Users, hash_password},
 };
+use pontoon_net::Reloaded;
 use pontoon_replica::{Answer, Input, Request};
 use tokio::{
     sync::watch,
@@ -96,15 +97,37 @@ async fn catch_up(core: &CoreHandle) {
     }
 }
 
+/// Stores the initial password, and warns whenever the configured one isn't the cluster's.
+///
+/// A changed file doesn't overwrite a stored password, just as a restart doesn't. Otherwise one
+/// server's outdated file could bring a revoked password back, or lock out the clients of all.
+pub(crate) async fn follow_password(service: Arc<Service>) {
+    let Some(mut password) = service.settings.password.clone() else { return };
+    set_first_password(&service, &password).await;
+    let mut next = Some(password.get());
+    while let Some(configured) = next {
+        let user = service.users().default_user().clone();
+        if user.is_open() || user.is_on() && !user.accepts(&hash_password(configured.as_bytes())) {
+            tracing::warn!(
+                "the configured password is ignored, because the default user has a different password, or \
+                 none: to make it valid, run ACL SETUSER default >PASSWORD"
+            );
+        }
+        next = password.changed().await;
+    }
+}
+
 /// Gives the `default` user the password from the settings, unless the cluster already has a record
 /// of this user. With `--reset-default-user`, the user gets this password in any case, and all
 /// permissions.
-pub(crate) async fn set_first_password(service: Arc<Service>) {
-    let Service { settings, core, .. } = &*service;
-    let Settings { password: Some(password), resets_default_user: resets, .. } = settings.clone() else {
-        return;
-    };
-    let wanted = Users::default().with_first_password(&password).default_user().rules();
+async fn set_first_password(service: &Service, password: &Reloaded<String>) {
+    let (core, resets) = (&service.core, service.settings.resets_default_user);
+    // Until this server has replayed the log, its users may be outdated.
+    catch_up(core).await;
+    while service.is_rejoining() {
+        sleep(RETRY_PAUSE).await;
+    }
+    let wanted = Users::default().with_first_password(&password.get()).default_user().rules();
     let change = match resets {
         true => {
             let rules = [Bytes::from("reset")].into_iter().chain(wanted.clone()).collect();
@@ -112,22 +135,12 @@ pub(crate) async fn set_first_password(service: Arc<Service>) {
         }
         false => UserChange::Create { name: DEFAULT_USER.into(), rules: wanted.clone() },
     };
-    // Until this server has replayed the log, its users may be outdated.
-    catch_up(core).await;
-    while service.is_rejoining() {
-        sleep(RETRY_PAUSE).await;
-    }
     let mut users = core.users();
     loop {
         let known = users.borrow_and_update().clone();
         if known.has_default_record() && (!resets || known.default_user().rules() == wanted) {
-            let user = known.default_user();
             if resets {
                 tracing::warn!(target: "audit", "the default user was reset: remove --reset-default-user");
-            } else if user.is_open() || user.is_on() && !user.accepts(&hash_password(password.as_bytes())) {
-                tracing::warn!(
-                    "the configured password is ignored: the default user has a different password, or none"
-                );
             }
             return;
         }
@@ -170,7 +183,7 @@ mod tests {
     #[test]
     fn no_remote_access_until_the_default_user_is_reset() {
         let mut settings = Settings::new(NodeId(1), "unused".into());
-        settings.password = Some("sesame".to_string());
+        settings.password = Some("sesame".to_string().into());
         settings.resets_default_user = true;
         let is_served = |users: &Users| check(&settings, ([0, 0, 0, 0], 7001).into(), users).is_ok();
         let mut users = Users::default();

@@ -192,7 +192,9 @@ impl Service {
     pub(crate) fn users(&self) -> Arc<Users> {
         let users = self.core.users().borrow().clone();
         match &self.settings.password {
-            Some(password) if !users.has_default_record() => Arc::new(users.with_first_password(password)),
+            Some(password) if !users.has_default_record() => {
+                Arc::new(users.with_first_password(&password.get()))
+            }
             _ => users,
         }
     }
