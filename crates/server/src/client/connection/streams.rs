@@ -28,7 +28,7 @@ use crate::{
         listener::{Admitted, FULL, admit, log_panic},
         service::Service,
         state::Exit,
-        stream_addresses::{StreamAddress, block_of},
+        stream_addresses::{StreamAddress, ports_of},
     },
     core::{
         memory::{LARGE_REPLY_BYTES, Usage},
@@ -175,8 +175,8 @@ impl Origin {
 
     fn admit(&self, stream: &Stream) -> Option<(Admitted, StreamAddress)> {
         let ClientInfo { address, local_address, file_descriptor, .. } = *self.client;
-        let block = block_of(self.service.settings.node, &self.service.core.members());
-        let own = self.service.stream_addresses.reserve(address, stream.id(), block);
+        let ports = ports_of(self.service.settings.node, &self.service.core.members());
+        let own = self.service.stream_addresses.reserve(address, stream.id(), ports);
         Some((admit(&self.service, (own.address, local_address), file_descriptor, Some(&self.reactor))?, own))
     }
 
