@@ -14,7 +14,7 @@ const COMPARISONS: [(&str, usize); 11] = [
     ("clerk", 10),
     ("connection", 6),
     ("migrate", 50),
-    ("proxy", 28),
+    ("proxy", 26),
     ("server", 20),
     // In these crates, the word means something else, such as an option, an event or a type.
     ("archive", 1),

@@ -21,7 +21,7 @@ use pontoon_resp::{
 };
 
 use super::{
-    intake::redirect_at,
+    intake::{hello_version, is_tracking, redirect_at},
     place::{is_word, slot_of},
     request,
 };
@@ -87,7 +87,7 @@ impl Context {
 
     /// The request that turns tracking on, if the client uses it.
     pub(super) fn tracking(&self) -> Option<&Vec<Bytes>> {
-        self.requests.iter().find(|words| is_word(words, 0, "client") && is_word(words, 1, "tracking"))
+        self.requests.iter().find(|words| is_tracking(words))
     }
 
     /// The id of the client that receives this client's invalidations.
@@ -97,7 +97,7 @@ impl Context {
     }
 
     pub(super) fn is_resp3(&self) -> bool {
-        self.requests.iter().any(|words| is_word(words, 0, "hello") && is_word(words, 1, "3"))
+        self.requests.iter().any(|words| hello_version(words).is_some_and(|version| version == "3"))
     }
 
     pub(super) fn has_login(&self) -> bool {

@@ -194,10 +194,19 @@ impl Intake {
     }
 }
 
+pub(super) fn is_tracking(words: &[Bytes]) -> bool {
+    is_word(words, 0, "client") && is_word(words, 1, "tracking")
+}
+
+/// The protocol version that a request asks for, if it's a `HELLO` with arguments.
+pub(super) fn hello_version(words: &[Bytes]) -> Option<&Bytes> {
+    if is_word(words, 0, "hello") { words.get(1) } else { None }
+}
+
 /// The position of `REDIRECT` in `CLIENT TRACKING`. The next word names a client of one server.
 pub(super) fn redirect_at(words: &[Bytes]) -> Option<usize> {
     let is = |at: usize, name: &str| is_word(words, at, name);
-    if !(is(0, "client") && is(1, "tracking")) {
+    if !is_tracking(words) {
         return None;
     }
     (3..words.len()).find(|&at| is(at, "redirect") && !is(at - 1, "prefix"))

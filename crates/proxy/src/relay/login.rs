@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_kv::acl::DEFAULT_USER;
 use pontoon_net::unauthenticated::REQUEST_LIMITS;
 
-use super::{Env, Relay, place::is_word, request::PendingRequest};
+use super::{Env, Relay, intake::hello_version, place::is_word, request::PendingRequest};
 use crate::{Router, logins::LoginDigest};
 
 /// The limit applied separately to an unauthenticated client's input, pending requests and unread
@@ -78,7 +78,7 @@ impl Relay {
 impl PendingRequest {
     /// The login in an `AUTH` or a `HELLO`.
     pub(super) fn login(&self) -> Option<LoginDigest> {
-        let at = if is_word(&self.words, 0, "hello") { 2 } else { 0 };
+        let at = if hello_version(&self.words).is_some() { 2 } else { 0 };
         match self.words.get(at + 1..)? {
             _ if !is_word(&self.words, at, "auth") => None,
             [] => None,
