@@ -138,4 +138,11 @@ fn a_restricted_client_of_the_proxy_survives_a_restart() {
     assert_eq!(tenant.ask("EXEC"), Reply::Array(vec![bulk("own")]));
     assert_eq!(tenant.error_of("SELECT 0"), DENIED);
     assert_eq!(tenant.error_of("FLUSHALL"), DENIED);
+
+    // If its database can't be selected again, the client must not end up in database 0.
+    assert_eq!(cluster.connect(1).ask("ACL SETUSER tenant db=0"), Reply::Ok);
+    cluster.kill(1);
+    cluster.restart(1);
+    let reply = tenant.try_call(&["GET", "0"]);
+    assert!(matches!(reply, None | Some(Reply::Error(_))), "{reply:?}");
 }

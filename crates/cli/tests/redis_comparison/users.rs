@@ -32,6 +32,32 @@ fn database_rules_match_valkey() {
     }
 }
 
+/// Covers the server's own commands too, which the registry of data commands lacks.
+#[test]
+fn a_database_rule_denies_whatever_it_denies_in_valkey() {
+    let Some(valkey) = RedisServer::start_valkey() else { return };
+    let cluster = Cluster::start(1, &[]);
+    let mut both = [cluster.connect(1), Connection::open(valkey.port()).unwrap()];
+    for server in &mut both {
+        assert_eq!(server.ask("ACL SETUSER anna ~* &* +@all db=2"), Reply::Ok);
+    }
+    let Reply::Array(names) = both[0].ask("COMMAND LIST") else { panic!("no list of commands") };
+    let mut denied = 0;
+    for name in names.iter().map(crate::support::text) {
+        // The shortest form that both accept. An error means that a server lacks the form.
+        let mut verdicts = (0..8).map(|count| {
+            let request = format!("ACL DRYRUN anna {}{}", name.replace('|', " "), " 1".repeat(count));
+            both.each_mut().map(|server| server.ask(&request))
+        });
+        let accepted = verdicts.find(|both| !both.iter().any(|reply| matches!(reply, Reply::Error(_))));
+        if let Some([own, Reply::Bytes(_)]) = accepted {
+            assert_ne!(own, Reply::Ok, "{name}");
+            denied += 1;
+        }
+    }
+    assert!(denied > 150, "only {denied} denials were compared");
+}
+
 fn assert_replies(transcript: &str, port: u16) {
     let mut connections = BTreeMap::new();
     let mut lines = transcript.lines().zip(1..);
