@@ -98,6 +98,7 @@ def test_compose(pontoon):
     runbook = (ROOT / "docs/operations/recover.md").read_text().split("## With Docker Compose")[1]
     run("sh", "-ec", re.search(r"```sh\n(.*?)```", runbook, re.DOTALL)[1], input="")
     assert min(members(PONTOON, len(SERVERS)).values()) == 5
+    run("sh", "-ec", re.search(r"`(docker compose exec .*?)`", runbook)[1], input="")
     assert greeting() == "hello"
 
     step("the data outlives the containers")

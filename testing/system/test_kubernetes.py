@@ -265,11 +265,15 @@ def recover():
     run(*cli(), "put", "greeting", "after the backup", "--servers", address("pontoon-2"), TIMEOUT)
     lose_volumes("pontoon-0", "pontoon-1")
     await_line("pontoon-0", "this member has no leader")
-    delete_servers()
-    run_example("recover")
-    kubectl("delete", "pvc", "data-pontoon-0", "data-pontoon-1")
-    upgrade()
+    runbook = Path("docs/operations/recover.md").read_text().split("## With Helm")[1]
+    stop, rebuild = re.findall(r"```sh\n(.*?)```", runbook, re.DOTALL)
+    run("sh", "-ec", stop)
+    # A lost volume's claim may already be gone.
+    kubectl("delete", "pvc", "data-pontoon-0")
+    assert "written at" in run_example("recover", [("[recover, /data, --accept-loss]", "[inspect, /data]")])
+    run("sh", "-ec", rebuild)
     await_servers(pods())
+    run("sh", "-ec", re.search(r"`(kubectl exec .*?)`", runbook)[1])
     assert greeting() == "after the backup"
 
 
