@@ -36,18 +36,18 @@ pub fn host_name() -> Option<String> {
     (code == 0).then(|| name.to_string_lossy().into_owned())
 }
 
-/// Asks the CPU to load these items into its cache, without waiting for them. Does nothing except
-/// on x86-64.
+/// Asks the CPU to load a value into its cache, without waiting for it or following its pointers.
+/// Does nothing except on x86-64.
 #[inline]
-pub fn prefetch<T>(items: &[T]) {
+pub fn prefetch<T: ?Sized>(value: &T) {
     #[cfg(target_arch = "x86_64")]
-    for cache_line in items.chunks(64 / size_of::<T>().clamp(1, 64)) {
+    for offset in (0..size_of_val(value)).step_by(64) {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         #[expect(unsafe_code, reason = "every x86-64 CPU has this instruction, and it never faults")]
         unsafe {
-            _mm_prefetch::<_MM_HINT_T0>(cache_line.as_ptr().cast());
+            _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(value).cast::<i8>().wrapping_add(offset));
         }
     }
     #[cfg(not(target_arch = "x86_64"))]
-    let _ = items;
+    let _ = value;
 }

@@ -110,6 +110,7 @@ async fn relay_bytes(
     let (mut timer, mut timer_at) = (pin!(sleep_until(proxy.start)), None);
     let mut needs_flush = false;
     loop {
+        pontoon_os::prefetch(relay);
         if interrupt.take() {
             timer_at = None;
         }

@@ -39,6 +39,7 @@ use pontoon_net::{
     tls::Accepted,
     unauthenticated::Unauthenticated,
 };
+use pontoon_os::prefetch;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::TcpStream,
@@ -279,7 +280,11 @@ impl<'a> Connection<'a> {
             {
                 timer.as_mut().reset(at);
             }
+            let mut has_slept = false;
             let event = poll_fn(|context| {
+                if std::mem::replace(&mut has_slept, true) {
+                    self.prefetch();
+                }
                 let (reader, timer) = (reads.then_some(&mut reader), wake_at.map(|_| timer.as_mut()));
                 match self.poll_event(context, reader, &mut writer, timer) {
                     Poll::Pending if next == Next::Turn => Poll::Ready(Ok(Event::Other)),
@@ -300,6 +305,17 @@ impl<'a> Connection<'a> {
         match end {
             End::Orderly => self.shut_down(reader, writer, stop).await,
             End::Abrupt => self.write_at_once(writer).await,
+        }
+    }
+
+    /// With hundreds of connections, each one's state leaves the CPU's cache between two wakeups.
+    /// Loading all of it at once lets the misses overlap.
+    fn prefetch(&self) {
+        prefetch(self);
+        prefetch(&*self.interrupt);
+        self.memory.prefetch();
+        if !self.machine.is_waiting() {
+            prefetch(&*self.host.state.client);
         }
     }
 

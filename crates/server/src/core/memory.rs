@@ -303,6 +303,11 @@ impl Share<'_> {
         }
     }
 
+    /// Loads what [`Share::set`] needs into the CPU's cache.
+    pub(crate) fn prefetch(&self) {
+        pontoon_os::prefetch(&*self.holder);
+    }
+
     /// Whether the buffers take less than half of the share, so that connections may read ahead.
     pub(crate) fn is_ample(&self) -> bool {
         self.memory.total.get().buffers < self.memory.buffer_bytes_max() / 2
