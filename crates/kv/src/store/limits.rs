@@ -232,8 +232,8 @@ impl Setting {
         let is_similar = matches!(name.as_bytes(), [b'd', b'b', b'0'..=b'9' | b'N' | b'n' | b'-', ..])
             || matches!(name, "maxmemory" | "maxmemory-policy");
         is_similar.then_some(
-            "size limits and eviction are per database: use dbN-bytes-max and dbN-eviction, with N from 0 \
-             to 15",
+            "each database has its own settings: use dbN-bytes-max, dbN-eviction or dbN-reads, with N \
+             from 0 to 15",
         )
     }
 
