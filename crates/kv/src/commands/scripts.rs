@@ -158,7 +158,16 @@ pub(super) fn run_stored(
     function: Option<&Function>,
 ) -> Result<Reply, Failure> {
     with_interpreter(|interpreter| interpreter.share_source(text));
-    run(call, text, function)
+    let reply = run(call, text, function)?;
+    // Only the replica that serves a read executes it, even if it's in the log.
+    if call.level() > crate::FeatureLevel::FIRST
+        && !call.spec().has(READONLY)
+        && !matches!(reply, Reply::Error(_))
+    {
+        let cost = with_interpreter(|interpreter| interpreter.cached_cost(text, function.is_some()));
+        call.on_loaded(text, cost / budget::COST_PER_STEP);
+    }
+    Ok(reply)
 }
 
 /// Runs a script, or a function of a library. `text` is the text of the script or library.

@@ -5,6 +5,8 @@
 //! other requests in the batch. `bench/run steps` compares them with measured CPU time, and
 //! `testing/system/test_memory.py` with measured memory.
 
+use bytes::Bytes;
+
 /// A step stands for about a microsecond. Smaller amounts of work are priced in elements: the work
 /// of looking at one element of a collection that is in memory.
 pub(crate) const ELEMENTS_PER_STEP: u64 = 32;
@@ -32,6 +34,33 @@ pub(crate) struct Usage {
     elements: u64,
     /// Memory that stays in use until the batch is written.
     pub(crate) kept_bytes: u64,
+    pub(crate) sources: Sources,
+}
+
+/// The scripts and libraries that the current log entry has run.
+///
+/// Each call's budget pays for compiling its source, because any replica's cache may be cold. But
+/// after one call, every replica has it, so repeats within an entry don't count as slow work.
+#[derive(Debug, Default)]
+pub(crate) struct Sources {
+    loaded: Vec<Bytes>,
+    /// Steps that the running request was charged for compiling those sources again.
+    pub(crate) saved_steps: u64,
+}
+
+impl Sources {
+    /// This many of the largest images fit into the interpreter's cache.
+    const COUNT_MAX: usize = 8;
+    /// This fraction of the price still counts, to cover restoring the image.
+    const RESTORE_DIVISOR: u64 = 256;
+
+    pub(crate) fn on_loaded(&mut self, source: &Bytes, steps: u64) {
+        if self.loaded.iter().any(|known| std::ptr::eq::<[u8]>(&**known, &**source) || known == source) {
+            self.saved_steps += steps - steps / Sources::RESTORE_DIVISOR;
+        } else if self.loaded.len() < Sources::COUNT_MAX && source.len() <= 1 << 20 {
+            self.loaded.push(source.clone());
+        }
+    }
 }
 
 impl Usage {

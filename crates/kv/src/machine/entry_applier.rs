@@ -157,6 +157,7 @@ impl EntryApplier<'_, '_> {
             self.state.update_backfill_pause();
         }
         let seen = proposer.map(|proposer| self.slow_steps.seen_by(proposer));
+        self.state.usage.sources = Default::default();
         outcomes.reserve(proposals.len());
         self.state.reserve(proposals.len());
         let mut store_keys = Vec::new();
@@ -183,7 +184,10 @@ impl EntryApplier<'_, '_> {
                 _ => false,
             };
             let steps_before = self.state.usage.steps;
+            self.state.usage.sources.saved_steps = 0;
             let outcome = self.proposal(position, proposal, wanted, must_wait, proposer.is_some())?;
+            let usage = &mut self.state.usage;
+            usage.steps -= usage.sources.saved_steps.min(usage.steps - steps_before);
             if !self.state.indexes.debts.is_empty() {
                 background::after_request(self.state, &self.members.limits)?;
             }

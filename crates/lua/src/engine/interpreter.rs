@@ -170,6 +170,17 @@ impl Interpreter {
         self.run.counters().0
     }
 
+    /// Returns the part of the [cost](Self::cost) that an immediate repeat of the last call will be
+    /// charged without doing the work, or 0 if its source gets no image. `text` is that source.
+    ///
+    /// After a successful call, this doesn't depend on what the cache held before.
+    pub fn cached_cost(&self, text: &[u8], is_library: bool) -> u64 {
+        match is_library {
+            true => self.libraries.get(text).map_or(0, |(image, _)| image.cost()),
+            false => self.compiled.get(text).map_or(0, Image::cost),
+        }
+    }
+
     /// Returns the memory retained between runs for libraries and compiled scripts, in bytes.
     pub fn kept_bytes(&self) -> usize {
         self.empty.bytes() + self.compiled_bytes

@@ -5,7 +5,7 @@ use pontoon_lua::{Bound, Bounds, Metering, Usage};
 use crate::{Call, CommandError, Failure, FeatureLevel};
 
 /// Interpreter cost units per step.
-const COST_PER_STEP: u64 = 80;
+pub(super) const COST_PER_STEP: u64 = 80;
 /// A script may spend this fraction of `write-steps-max` in Lua itself, so that an endless loop
 /// doesn't block the cluster for as long as real work may.
 const LUA_STEPS_DIVISOR: u64 = 6;

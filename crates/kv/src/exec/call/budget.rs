@@ -155,6 +155,13 @@ impl Call<'_, '_> {
         }
     }
 
+    /// Reports that `steps` of a write were the price of compiling a source that is now cached.
+    pub(crate) fn on_loaded(&mut self, source: &bytes::Bytes, steps: u64) {
+        if let State::Log(state) = &mut self.state {
+            state.usage.sources.on_loaded(source, steps);
+        }
+    }
+
     /// Periodically tells the reader that the command is still making progress.
     #[inline]
     pub(super) fn report_progress(&mut self, steps: u64) -> Result<(), Failure> {
