@@ -237,8 +237,11 @@ impl Shard {
         for (connection, endpoint) in self.pool.usable() {
             let is_used = self.routes.iter().any(|route| route.endpoint == *endpoint);
             let probe = self.probes.entry(connection).or_default();
-            let interval =
-                if is_used || has_doubt { HEARTBEAT_INTERVAL } else { STANDBY_INTERVAL - probe.jitter() };
+            let interval = if is_used || has_doubt || probe.is_new() {
+                HEARTBEAT_INTERVAL
+            } else {
+                STANDBY_INTERVAL - probe.jitter()
+            };
             if probe.begin_heartbeat(now, interval) {
                 probe.endpoint.clone_from(endpoint);
                 let is_route = self.routes.last().is_some_and(|route| route.endpoint == *endpoint);

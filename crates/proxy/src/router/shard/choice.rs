@@ -7,7 +7,11 @@ use std::time::Duration;
 
 use pontoon_connection::protocol::{Condition, Role};
 
-use super::{Counts, Route, RouteId, Shard, Trouble, latency::WINDOW, probe::Probe};
+use super::{
+    Counts, Route, RouteId, Shard, Trouble,
+    latency::{Summary, WINDOW},
+    probe::Probe,
+};
 use crate::timing::DOUBT_AFTER;
 
 /// How long another server must stay better. By then, all older samples have left the window.
@@ -117,7 +121,7 @@ fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
         let is_near_now =
             is_as_near(other_trips.floor, own_trips.min) && other_trips.min <= own_trips.min + NOISE_MARGIN;
         let is_same_zone = is_as_near(other_trips.min_ever, own_trips.min_ever)
-            && detour(other, own).is_some_and(|detour| detour <= ZONE_MARGIN / 2);
+            && detour(other_trips, own_trips) <= ZONE_MARGIN / 2;
         (is_near_now && is_same_zone).then_some(Trouble::Follower)
     }
 }
@@ -128,17 +132,13 @@ fn is_farther(one: &Probe, other: &Probe) -> bool {
         return false;
     };
     // A server that has been overloaded all along has a poor best time too, but its samples vary.
-    let is_in_farther_zone = detour(one, other).is_some_and(|detour| detour > ZONE_MARGIN.max(trips.noise))
-        && trips.min > other_trips.min;
+    let is_in_farther_zone =
+        detour(trips, other_trips) > ZONE_MARGIN.max(trips.noise) && trips.min > other_trips.min;
     is_in_farther_zone || trips.floor > other_trips.min + other_trips.min / 2 + WINDOW_MARGIN
 }
 
-/// Returns the time that both a round trip and a read lose by going to `one` instead of `other`,
-/// beyond a tolerance. This compares the best times ever, so moving load around can't change it.
-fn detour(one: &Probe, other: &Probe) -> Option<Duration> {
-    let (trips, other_trips) = one.round_trips.summary.zip(other.round_trips.summary)?;
-    let (reads, other_reads) = one.reads.summary.zip(other.reads.summary)?;
-    let trip_loss = trips.min_ever.saturating_sub(other_trips.min_ever);
-    let read_loss = reads.min_ever.saturating_sub(other_reads.min_ever);
-    Some(trip_loss.min(read_loss).saturating_sub(other_trips.min_ever / 4))
+/// Returns the time that a round trip loses by going to `one` instead of `other`, beyond a
+/// tolerance. This compares the best times ever, so moving load around can't change it.
+fn detour(one: Summary, other: Summary) -> Duration {
+    one.min_ever.saturating_sub(other.min_ever + other.min_ever / 4)
 }

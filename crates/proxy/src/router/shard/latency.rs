@@ -27,7 +27,7 @@ pub(super) struct Summary {
     pub(super) floor: Duration,
     pub(super) min: Duration,
     pub(super) max: Duration,
-    /// The spread of the fastest quarter of the samples, which shows how uncertain `min` is.
+    /// The spread of the fastest eighth of the samples, which shows how uncertain `min` is.
     pub(super) noise: Duration,
     /// The longest queueing delay, ignoring delays long enough to be a lost packet.
     pub(super) jitter: Duration,
@@ -46,7 +46,7 @@ impl Latency {
             floor: min.saturating_sub((upper_quartile - min) * 2),
             min,
             max: times[times.len() - 1],
-            noise: times[times.len() / 4] - min,
+            noise: times[times.len() / 8] - min,
             jitter: times
                 .iter()
                 .map(|time| *time - min)

@@ -14,6 +14,9 @@ use crate::timing::{DOUBT_AFTER, HEARTBEAT_STALLED_AFTER, STEADY_AFTER, TICK};
 /// would reveal the loss of large packets.
 const PADDED_ONE_IN: u64 = 16;
 
+/// Number of heartbeats that it takes to measure a distance well below a millisecond.
+const SURVEY_HEARTBEATS: u64 = 40;
+
 #[derive(Debug, Default)]
 pub(super) struct Probe {
     pub(super) endpoint: Endpoint,
@@ -70,6 +73,11 @@ impl Probe {
             self.timed_from = (self.calls == 0).then_some(now);
         }
         is_due
+    }
+
+    /// Whether there are too few samples yet to tell which zone the server is in.
+    pub(super) fn is_new(&self) -> bool {
+        self.heartbeats < SURVEY_HEARTBEATS
     }
 
     /// Returns how much earlier to send a standby heartbeat. At a fixed interval, heartbeats could
