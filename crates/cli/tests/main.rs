@@ -1,6 +1,7 @@
 //! The crate's integration tests, with a module for each subject.
 
 mod archive;
+mod auto_pipelining;
 mod backup;
 mod bad_input;
 mod bench;

@@ -40,6 +40,11 @@ impl Interrupt {
         self.is_raised.load(Ordering::Relaxed)
     }
 
+    /// Waits until the interrupt is raised. Only the [attached](Self::attach) task may call this.
+    pub fn raised(&self) -> impl Future<Output = ()> {
+        poll_fn(|_| if self.is_raised() { Poll::Ready(()) } else { Poll::Pending })
+    }
+
     /// Clears the interrupt, and returns whether it was raised.
     #[inline]
     pub fn take(&self) -> bool {

@@ -5,6 +5,7 @@ mod client;
 mod handshake;
 mod listener;
 mod memory;
+mod pipelines;
 mod transports;
 
 use std::{
@@ -35,7 +36,7 @@ use tokio::{
 use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
-use self::{memory::Memory, transports::Transports};
+use self::{memory::Memory, pipelines::Pipelines, transports::Transports};
 use crate::{RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
@@ -64,6 +65,8 @@ pub struct Settings {
     pub memory_bytes: usize,
     /// Whether the proxy splits `MGET` and the like: see [`Router::split_commands`].
     pub splits_commands: bool,
+    /// Whether the short reads of many clients may share a pipeline under load.
+    pub auto_pipelines: bool,
     /// Whether to delay connecting to the servers until the first client arrives.
     pub is_lazy: bool,
     /// TLS for the clients of a TCP port, or `None` for plaintext.
@@ -91,6 +94,7 @@ impl Settings {
             connections_max: Settings::CONNECTIONS_MAX,
             memory_bytes: Settings::MEMORY_BYTES,
             splits_commands: false,
+            auto_pipelines: true,
             is_lazy: false,
             tls: None,
             drain_delay: Duration::ZERO,
@@ -105,6 +109,7 @@ pub struct Proxy {
     start: Instant,
     router: RefCell<Router>,
     memory: Memory,
+    pipelines: Pipelines,
     transports: Transports,
     unauthenticated: Arc<UnauthenticatedList>,
     /// Whether the proxy has been asked to stop. The drain follows after `drain_delay`.
@@ -147,6 +152,7 @@ impl Proxy {
         let proxy = Rc::new(Proxy {
             router: RefCell::new(router),
             memory: Memory::new(settings.memory_bytes),
+            pipelines: Pipelines::default(),
             transports: Transports::default(),
             unauthenticated: Arc::default(),
             settings,

@@ -37,6 +37,7 @@ mod reorder;
 mod replies;
 mod request;
 mod session;
+mod sharing;
 mod steering;
 
 use std::time::Duration;
@@ -44,7 +45,6 @@ use std::time::Duration;
 use pontoon_connection::protocol::PROXY;
 use pontoon_kv::registry::RequestPolicy;
 
-pub(crate) use self::drain::DRAIN_TIME_MAX;
 use self::{
     abandoned_writes::{Arrival, Hangup},
     client::{Client, REPLY_BYTES_MAX},
@@ -57,6 +57,11 @@ use self::{
     steering::Mode,
 };
 pub use self::{client::Buffers, drain::Drain, link::LinkEnd};
+pub(crate) use self::{
+    context::Identity,
+    drain::DRAIN_TIME_MAX,
+    sharing::{SHARED_BYTES_MAX, is_shareable},
+};
 use crate::{Router, sessions::RelayId};
 
 /// Limits on the number and size of unanswered requests, beyond which the client has to wait.

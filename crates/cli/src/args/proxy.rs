@@ -72,6 +72,10 @@ pub struct ProxyArgs {
     /// across shards. Split commands aren't atomic
     #[arg(long, env = "PONTOON_PROXY_SPLIT_COMMANDS")]
     pub split_commands: bool,
+    /// Never combine the short reads of many clients into one pipeline. This costs throughput, but
+    /// one client's slow read then can't delay another's
+    #[arg(long, env = "PONTOON_PROXY_NO_AUTO_PIPELINING")]
+    pub no_auto_pipelining: bool,
     /// HTTP address for /metrics, /livez and /readyz
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN")]
     pub admin_listen: Option<String>,

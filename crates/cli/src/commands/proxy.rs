@@ -33,6 +33,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         drain_delay: args.drain_time.0,
         request_timeout,
         splits_commands: args.split_commands,
+        auto_pipelines: !args.no_auto_pipelining,
         connections_max: connections_max(args.connections_max),
         memory_bytes: usize::try_from(args.memory_bytes.0).unwrap_or(usize::MAX),
         ..Settings::new(clerk_options(args.client)?)

@@ -26,7 +26,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use super::{Proxy, handshake::Incoming, memory::Reception};
+use super::{Proxy, handshake::Incoming, memory::Reception, pipelines::Sharing};
 use crate::{Buffers, Drain, Links, Relay, RelayId, relay::REQUEST_BYTES_MAX};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
@@ -41,13 +41,27 @@ const LINGER: Duration = Duration::from_millis(250);
 
 /// The streams of the relay's links.
 #[derive(Default)]
-struct LinkStreams(Vec<Stream>);
+pub(super) struct LinkStreams(Vec<Stream>);
 
 /// A guard that unregisters and ends a relay, even if its task is cancelled.
-struct Registered<'a> {
+pub(super) struct Registered<'a> {
     proxy: &'a Proxy,
     id: RelayId,
-    relay: Relay,
+    pub(super) relay: Relay,
+}
+
+impl<'a> Registered<'a> {
+    /// Lets the router wake the current task through `interrupt`.
+    pub(super) async fn new(
+        proxy: &'a Proxy,
+        id: RelayId,
+        relay: Relay,
+        interrupt: &Arc<Interrupt>,
+    ) -> Registered<'a> {
+        interrupt.attach().await;
+        proxy.wakers.borrow_mut().insert(id, interrupt.clone().into());
+        Registered { proxy, id, relay }
+    }
 }
 
 impl Drop for Registered<'_> {
@@ -77,11 +91,10 @@ pub(super) fn serve(proxy: Rc<Proxy>, id: RelayId, incoming: Incoming) -> impl F
     }
 }
 
-async fn run(proxy: &Proxy, id: RelayId, entry: &RefCell<Option<Unauthenticated>>, incoming: Incoming) {
+async fn run(proxy: &Rc<Proxy>, id: RelayId, entry: &RefCell<Option<Unauthenticated>>, incoming: Incoming) {
     let Some((mut reader, mut writer, _certificate)) = incoming.open(proxy).await else { return };
-    let (mut own, interrupt) = (Registered { proxy, id, relay: Relay::new(id) }, Arc::<Interrupt>::default());
-    interrupt.attach().await;
-    proxy.wakers.borrow_mut().insert(id, interrupt.clone().into());
+    let interrupt = Arc::default();
+    let mut own = Registered::new(proxy, id, Relay::new(id), &interrupt).await;
     if !relay_bytes(proxy, &mut own.relay, entry, interrupt, &mut reader, &mut writer).await {
         proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
@@ -97,7 +110,7 @@ async fn run(proxy: &Proxy, id: RelayId, entry: &RefCell<Option<Unauthenticated>
 
 /// Returns false if the client uses too much memory.
 async fn relay_bytes(
-    proxy: &Proxy,
+    proxy: &Rc<Proxy>,
     relay: &mut Relay,
     entry: &RefCell<Option<Unauthenticated>>,
     interrupt: Arc<Interrupt>,
@@ -108,7 +121,7 @@ async fn relay_bytes(
     let (share, mut streams, mut is_gone) =
         (proxy.memory.share(waker.clone()), LinkStreams::default(), false);
     let (mut timer, mut timer_at) = (pin!(sleep_until(proxy.start)), None);
-    let mut needs_flush = false;
+    let (mut needs_flush, mut sharing) = (false, Sharing::default());
     loop {
         pontoon_os::prefetch(relay);
         if interrupt.take() {
@@ -158,6 +171,13 @@ async fn relay_bytes(
         }
         let (takes_requests, reception) = (relay.takes_requests(), share.may_receive(relay));
         let takes_replies = relay.takes_replies() && reception == Reception::Open;
+        if let Some(pipeline) = sharing.find(proxy, relay, now)
+            && !(is_gone || needs_flush)
+            && streams.are_quiet(&waker)
+        {
+            needs_flush = sharing.serve(pipeline, (reader, writer), relay, &interrupt, proxy.start).await;
+            continue;
+        }
         let is_refusing = relay.is_refusing();
         let (Buffers { from_client, to_client }, links) = relay.ends();
         let has_replies = !to_client.is_empty() || needs_flush;
@@ -174,7 +194,7 @@ async fn relay_bytes(
                 received.unwrap_or_else(|_| relay.on_input_ended(proxy.start.elapsed()));
             }
             () = ready(()), if is_refusing => relay.on_input_idle(),
-            () = poll_fn(|_| if interrupt.is_raised() { Poll::Ready(()) } else { Poll::Pending }) => {}
+            () = interrupt.raised() => {}
             () = share.change_turn(reception) => {}
         }
     }
@@ -212,7 +232,7 @@ async fn drain(relay: &mut Relay, reader: &mut Reader, began_at: Duration, now: 
 
 impl LinkStreams {
     /// Opens and closes streams, so that they match the relay's links, in the same order.
-    fn follow(&mut self, relay: &mut Relay, proxy: &Proxy, now: Duration) {
+    pub(super) fn follow(&mut self, relay: &mut Relay, proxy: &Proxy, now: Duration) {
         let mut count = 0;
         for end in relay.ends().1.each() {
             let found = self.0[count..].iter().position(|stream| stream.id() == end.id);
@@ -226,8 +246,13 @@ impl LinkStreams {
         self.0.truncate(count);
     }
 
+    /// Whether no stream has input or has ended. If so, `waker` is called once that changes.
+    fn are_quiet(&self, waker: &Waker) -> bool {
+        self.0.iter().all(|stream| stream.poll_take(&Context::from_waker(waker), |_| {}).is_pending())
+    }
+
     /// Moves the bytes of all links until the relay must advance. An error has the id of its link.
-    async fn transfer(&self, mut links: Links<'_>, reads: bool) -> Result<(), (u64, io::Error)> {
+    pub(super) async fn transfer(&self, mut links: Links<'_>, reads: bool) -> Result<(), (u64, io::Error)> {
         poll_fn(|context| {
             let mut result = Poll::Pending;
             for (mut stream, end) in self.0.iter().zip(links.each()) {
@@ -261,7 +286,7 @@ impl LinkStreams {
 }
 
 /// Appends some bytes to the buffer. The end of the input is an error.
-async fn read(reader: &mut Reader, buffer: &mut BytesMut) -> io::Result<()> {
+pub(super) async fn read(reader: &mut Reader, buffer: &mut BytesMut) -> io::Result<()> {
     shrink(buffer);
     let is_full = buffer.capacity() - buffer.len() < READ_BYTES / 4;
     let bytes = if is_full && buffer.is_empty() {
@@ -293,7 +318,11 @@ fn poll_read_exact_fit(
 
 /// Sends some of the buffer's bytes, and removes them. TLS holds back what doesn't fit in the
 /// socket. While `needs_flush` is set, call this again even if the buffer is empty.
-async fn write(writer: &mut Writer, buffer: &mut BytesMut, needs_flush: &mut bool) -> io::Result<()> {
+pub(super) async fn write(
+    writer: &mut Writer,
+    buffer: &mut BytesMut,
+    needs_flush: &mut bool,
+) -> io::Result<()> {
     if *needs_flush {
         let flushed = writer.flush().await;
         *needs_flush = false;

@@ -1,5 +1,7 @@
 //! The client-facing state of a relay, shared by all of its lanes.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use pontoon_resp::cluster::ShardId;
 
@@ -54,6 +56,8 @@ pub(super) struct Client {
     pub(super) redirect: Option<Redirect>,
     /// Whether a cache behind a `REDIRECT` may have missed an invalidation.
     pub(super) is_redirect_stale: bool,
+    /// Until when the client's reads may be [shared](super::sharing).
+    pub(super) shares_until: Duration,
 }
 
 impl Client {
@@ -70,6 +74,7 @@ impl Client {
             login: Login::Missing,
             redirect: None,
             is_redirect_stale: false,
+            shares_until: Duration::ZERO,
         }
     }
 
@@ -98,6 +103,7 @@ impl Client {
     #[inline]
     pub(super) fn finish(&mut self, request: &mut PendingRequest, replies: &[Bytes], env: &mut Env) {
         let may_be_recorded = request.may_be_recorded();
+        self.review_sharing(request, &replies[0], env.now);
         if !env.router.is_unsharded() && !is_error(&replies[0]) && replies[0] != QUEUED {
             self.note_script(request, env.router);
         }

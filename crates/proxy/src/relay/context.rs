@@ -43,6 +43,14 @@ pub(super) struct Context {
     pub(super) has_redirect: bool,
 }
 
+/// The part of a [`Context`] that determines the reply to a read.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Identity {
+    login: Vec<Bytes>,
+    database: u8,
+    is_resp3: bool,
+}
+
 /// The connection state that affects only the client's next commands, and so lives on a single
 /// link.
 #[derive(Debug, Default)]
@@ -65,6 +73,17 @@ struct Set {
 impl Context {
     pub(super) fn new(relay: RelayId) -> Context {
         Context { relay, ..Context::default() }
+    }
+
+    pub(super) fn with_identity(relay: RelayId, Identity { login, database, is_resp3 }: Identity) -> Context {
+        let hello = ["HELLO", if is_resp3 { "3" } else { "2" }, "SETNAME", "pontoon-auto-pipeline"];
+        let mut requests = vec![hello.map(Bytes::from).into()];
+        requests.extend((database != 0).then(|| vec!["SELECT".into(), database.to_string().into()]));
+        Context { login, requests, database, ..Context::new(relay) }
+    }
+
+    pub(super) fn identity(&self) -> Identity {
+        Identity { login: self.login.clone(), database: self.database, is_resp3: self.is_resp3() }
     }
 
     /// Takes a server's report. Returns whether the [`requests`](Self::requests) for all links have

@@ -36,6 +36,8 @@ pub struct Counts {
     pub requeued_elements: u64,
     /// Abandoned pops whose elements may be lost.
     pub failed_requeues: u64,
+    /// Reads that were answered through a pipeline shared with other clients.
+    pub pipelined_reads: u64,
 }
 
 impl Default for Counts {
@@ -51,6 +53,7 @@ impl Default for Counts {
             cut_pipelines: 0,
             requeued_elements: 0,
             failed_requeues: 0,
+            pipelined_reads: 0,
         }
     }
 }
@@ -179,6 +182,11 @@ impl Router {
                 counts.requeued_elements,
             ),
             ("failed_requeues_total", "Abandoned pops whose elements may be lost", counts.failed_requeues),
+            (
+                "pipelined_reads_total",
+                "Reads that shared a pipeline with other clients",
+                counts.pipelined_reads,
+            ),
         ] {
             family(name, help, vec![(Vec::new(), value)]);
         }

@@ -1,0 +1,113 @@
+//! Reads that share a pipeline in the proxy must look exactly like those that don't.
+
+use pontoon_resp::Reply;
+
+use crate::{
+    proxy::{await_all, route},
+    support::{Cluster, Connection, bulk, proxy::Proxy, text},
+};
+
+/// A client with a key of its own, whose value it knows.
+struct Reader {
+    connection: Connection,
+    key: String,
+    value: Reply,
+}
+
+/// Connects 64 clients per greeting. The groups use the same key names.
+fn crowd(proxy: &Proxy, greetings: &[&str]) -> Vec<Reader> {
+    let connect = |number: usize| {
+        let (mut connection, key) = (proxy.connect(), format!("k{}", number / greetings.len()));
+        assert_eq!(connection.ask(greetings[number % greetings.len()]), Reply::Ok);
+        Reader { connection, key, value: Reply::Nil }
+    };
+    (0..64 * greetings.len()).map(connect).collect()
+}
+
+fn send_reads(readers: &mut [Reader]) {
+    for Reader { connection, key, .. } in readers {
+        connection.send(format!("GET {key}\r\n").as_bytes()).unwrap();
+    }
+}
+
+fn check_replies(readers: &mut [Reader]) {
+    for Reader { connection, key, value } in readers {
+        assert_eq!(connection.receive().as_ref(), Some(&*value), "{key}");
+    }
+}
+
+/// Keeps reading until a shared pipeline has carried some of the reads.
+fn await_sharing(cluster: &Cluster, admin: &mut Connection, readers: &mut [Reader]) {
+    cluster.wait_until("reads share a pipeline", || {
+        for _ in 0..3 {
+            send_reads(readers);
+            check_replies(readers);
+        }
+        let is_shared = |line: &str| line.contains("name=pontoon-auto-pipeline") && line.contains("cmd=get");
+        text(&admin.ask("CLIENT LIST")).lines().any(is_shared)
+    });
+}
+
+#[test]
+fn each_client_gets_its_own_replies_in_order_through_a_kill() {
+    let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
+    let proxy = Proxy::start(&cluster, &[]);
+    let (mut admin, mut readers) = (proxy.connect(), crowd(&proxy, &["SELECT 0", "SELECT 1"]));
+    for round in 0..6 {
+        await_sharing(&cluster, &mut admin, &mut readers);
+        let victim = (round == 3).then(|| route(&cluster, &proxy));
+        victim.inspect(|id| cluster.pause(*id));
+        send_reads(&mut readers);
+        // These writes arrive while the reads are in flight, and must not overtake them.
+        let mut writes = Vec::new();
+        for (at, Reader { connection, key, .. }) in readers.iter_mut().enumerate() {
+            if at % 7 == round {
+                let value = format!("{round}.{at}").repeat(if at % 5 == 0 { 3_000 } else { 1 });
+                connection.send(format!("SET {key} {value}\r\n").as_bytes()).unwrap();
+                writes.push((at, bulk(&value)));
+            }
+        }
+        victim.inspect(|id| cluster.kill(*id));
+        check_replies(&mut readers);
+        for (at, value) in writes {
+            assert_eq!(readers[at].connection.receive(), Some(Reply::Ok));
+            readers[at].value = value;
+        }
+    }
+}
+
+#[test]
+fn a_shared_read_obeys_its_clients_state_and_permissions() {
+    let cluster = Cluster::start(1, &[]);
+    await_all(&cluster);
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut admin = proxy.connect();
+    for request in ["ACL SETUSER tenant on >secret ~k* +@all", "SET private 1"] {
+        assert_eq!(admin.ask(request), Reply::Ok);
+    }
+    let (mut readers, mut client) = (crowd(&proxy, &["SELECT 0"]), proxy.connect());
+    let mut read_after = |client: &mut Connection, request: &str| {
+        await_sharing(&cluster, &mut admin, &mut readers);
+        // This makes the client eligible both before and after its state changes.
+        for request in ["GET k0", "GET k0", request, "GET k0"] {
+            client.ask(request);
+        }
+        client.ask("GET private")
+    };
+    let is_error = |reply, code| matches!(reply, Reply::Error(error) if error.starts_with(code));
+    assert_eq!(read_after(&mut client, "MULTI"), Reply::Status("QUEUED".into()));
+    assert_eq!(read_after(&mut client, "DISCARD"), bulk("1"));
+    let large = "x".repeat(20_000);
+    assert_eq!(read_after(&mut client, &format!("SET private {large}")), bulk(&large));
+    assert_eq!(read_after(&mut proxy.connect(), "SELECT 1"), Reply::Nil);
+    assert!(is_error(read_after(&mut proxy.connect(), "AUTH tenant secret"), "NOPERM"));
+    assert!(is_error(read_after(&mut proxy.connect(), "ACL SETUSER default resetkeys ~k*"), "NOPERM"));
+    // The pipeline stays logged in, like all existing connections, but a new client isn't.
+    read_after(&mut client, "ACL SETUSER default allkeys >new");
+    assert!(is_error(read_after(&mut proxy.connect(), "PING"), "NOAUTH"));
+
+    await_sharing(&cluster, &mut admin, &mut readers);
+    admin.ask("CLIENT KILL USER default");
+    assert!(readers.iter_mut().all(|reader| reader.connection.is_closed()));
+}
