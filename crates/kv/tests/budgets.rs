@@ -141,7 +141,8 @@ fn step_costs_do_not_depend_on_batching() {
 
 #[test]
 fn compiling_a_library_is_slow_work_only_once_per_entry() {
-    let slow_steps = |mut group: Group, calls: u64| {
+    let slow_steps = |mut group: Group, lines: &[&str]| {
+        let calls = lines.len() as u64;
         let unused = "redis.register_function('g', function(k) ".to_string() + &"k[1] = k[2] ".repeat(2_000);
         let library =
             format!("#!lua name=l\nredis.register_function('f', function() return 1 end) {unused} end)");
@@ -149,7 +150,7 @@ fn compiling_a_library_is_slow_work_only_once_per_entry() {
         let (session, before) = (group.open_server(), group.machine.slow_steps());
         let store = group.machine.store().clone();
         let entries = [0, calls].map(|first| {
-            let call = |seq| plain(session, first + seq, command("FCALL f 0"));
+            let call = |seq: u64| plain(session, first + seq, command(lines[seq as usize - 1]));
             let entry = group.entry(&Vec::from_iter((1..=calls).map(call)));
             group.machine.apply(std::slice::from_ref(&entry)).unwrap();
             entry
@@ -163,10 +164,11 @@ fn compiling_a_library_is_slow_work_only_once_per_entry() {
         assert_eq!(cold.join().unwrap(), group.machine.slow_steps());
         group.machine.slow_steps() - before
     };
-    let once = slow_steps(Group::new(), 1);
+    let once = slow_steps(Group::new(), &["FCALL f 0"]);
     assert!(once > 1_000, "{once}");
-    assert_eq!(slow_steps(Group::new(), 20), once);
-    assert!(slow_steps(Group::at_level(pontoon_kv::FeatureLevel::FIRST), 20) > 10 * once);
+    assert_eq!(slow_steps(Group::new(), &["FCALL f 0"; 20]), once);
+    assert!(slow_steps(Group::new(), &["FCALL f 0", "SCRIPT FLUSH", "FCALL f 0"]) >= 2 * once);
+    assert!(slow_steps(Group::at_level(pontoon_kv::FeatureLevel::FIRST), &["FCALL f 0"; 20]) > 10 * once);
 }
 
 /// The collection reports a cost while it shrinks the string table, and then takes that cost back.

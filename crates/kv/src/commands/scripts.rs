@@ -165,7 +165,9 @@ pub(super) fn run_stored(
         && !matches!(reply, Reply::Error(_))
     {
         let cost = with_interpreter(|interpreter| interpreter.cached_cost(text, function.is_some()));
-        call.on_loaded(text, cost / budget::COST_PER_STEP);
+        if let Some(sources) = call.sources() {
+            sources.on_loaded(text, cost / budget::COST_PER_STEP);
+        }
     }
     Ok(reply)
 }
@@ -359,6 +361,9 @@ fn flush(call: &mut Call) -> Result<Reply, Failure> {
         _ => return Err(CommandError::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option").into()),
     }
     with_interpreter(Interpreter::clear_cache);
+    if let Some(sources) = call.sources() {
+        sources.forget();
+    }
     cache::flush(call)
 }
 

@@ -54,6 +54,12 @@ impl Sources {
     /// This fraction of the price still counts, to cover restoring the image.
     const RESTORE_DIVISOR: u64 = 256;
 
+    /// Call this whenever a command empties the interpreter's cache.
+    pub(crate) fn forget(&mut self) {
+        self.loaded.clear();
+    }
+
+    /// Records that `steps` of a call were the price of compiling a source that is now cached.
     pub(crate) fn on_loaded(&mut self, source: &Bytes, steps: u64) {
         if self.loaded.iter().any(|known| std::ptr::eq::<[u8]>(&**known, &**source) || known == source) {
             self.saved_steps += steps - steps / Sources::RESTORE_DIVISOR;

@@ -155,11 +155,9 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Reports that `steps` of a write were the price of compiling a source that is now cached.
-    pub(crate) fn on_loaded(&mut self, source: &bytes::Bytes, steps: u64) {
-        if let State::Log(state) = &mut self.state {
-            state.usage.sources.on_loaded(source, steps);
-        }
+    /// The scripts that the current log entry has run, or `None` outside the log.
+    pub(crate) fn sources(&mut self) -> Option<&mut crate::data::usage::Sources> {
+        if let State::Log(state) = &mut self.state { Some(&mut state.usage.sources) } else { None }
     }
 
     /// Periodically tells the reader that the command is still making progress.
