@@ -44,6 +44,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Maximum number of identities that have a pipeline.
 const PIPELINES_MAX: usize = 16;
 
+/// A pipeline ends once it has this much of one reply, because the others would wait for the rest.
+const INCOMPLETE_BYTES_MAX: usize = 64 << 10;
+
 /// The pipelines' relay ids start here, far above those of the clients.
 pub(super) const FIRST_ID: RelayId = RelayId(1 << 50);
 
@@ -176,7 +179,7 @@ impl Pipeline {
         reply
     }
 
-    /// Drives the relay until a read is late, the link breaks, or the crowd is gone.
+    /// Drives the relay until a read is late or huge, the link breaks, or the crowd is gone.
     async fn run(&self, proxy: &Proxy, id: RelayId) {
         let interrupt = Arc::<Interrupt>::default();
         let mut own = Registered::new(proxy, id, Relay::shared(id, self.identity.clone()), &interrupt).await;
@@ -195,7 +198,9 @@ impl Pipeline {
                 router.counts.pipelined_reads += self.deliver(&mut frames, &mut relay.buffers().to_client);
             });
             let is_late = self.waiting.borrow().front().is_some_and(|(at, _)| *at + DOUBT_AFTER <= now);
+            let [_, _, incomplete_bytes] = relay.buffered_bytes();
             if is_late
+                || incomplete_bytes > INCOMPLETE_BYTES_MAX
                 || crowded_at + PAUSE <= now
                 || relay.is_done()
                 || relay.is_refusing()
