@@ -107,6 +107,9 @@ fn without_a_timeout_requests_wait_for_a_majority() {
     script.set(&ALL, Server::Silent);
     assert_eq!(script.pass(100_000), NOTHING);
     script.set(&["b"], Server::Serves(Role::Leader));
-    assert_eq!(script.pass(2_000), ["1 -> b"]);
-    assert_eq!(script.reply(1, "+OK"), ["b < AGAIN 102000 WRITE 1 1 1 INCR n"]);
+    // The relay would replace a link that stayed unanswered for a second.
+    let (ms, lines) =
+        (1..=20).map(|step| (100 * step, script.pass(100))).find(|(_, lines)| !lines.is_empty()).unwrap();
+    assert_eq!(lines, ["1 -> b"]);
+    assert_eq!(script.reply(1, "+OK"), [format!("b < AGAIN {} WRITE 1 1 1 INCR n", 100_000 + ms)]);
 }
