@@ -58,7 +58,7 @@ fn a_proxy_settles_in_its_own_zone_at_realistic_distances() {
 }
 
 #[test]
-fn a_proxy_leaves_its_own_zone_only_while_that_server_is_degraded() {
+fn a_proxy_leaves_its_zone_only_while_that_server_is_degraded() {
     let mut script = in_zones(400);
     script.pass(30_000);
     script.profile("c").round_trip_ms = 5;
@@ -72,7 +72,7 @@ fn a_proxy_leaves_its_own_zone_only_while_that_server_is_degraded() {
 }
 
 #[test]
-fn within_one_zone_neither_noise_nor_a_busy_leader_looks_like_distance() {
+fn neither_noise_nor_a_busy_leader_looks_like_distance() {
     for (wait_us, noise_us) in [(0, 306), (500, 10_006)] {
         let mut script = in_zones(0);
         script.profile("a").extra[0] += Duration::from_micros(wait_us);

@@ -78,7 +78,9 @@ impl Context {
     pub(super) fn with_identity(relay: RelayId, Identity { login, database, is_resp3 }: Identity) -> Context {
         let hello = ["HELLO", if is_resp3 { "3" } else { "2" }, "SETNAME", "pontoon-auto-pipeline"];
         let mut requests = vec![hello.map(Bytes::from).into()];
-        requests.extend((database != 0).then(|| vec!["SELECT".into(), database.to_string().into()]));
+        if database != 0 {
+            requests.push(vec!["SELECT".into(), database.to_string().into()]);
+        }
         Context { login, requests, database, ..Context::new(relay) }
     }
 
