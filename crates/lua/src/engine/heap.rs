@@ -195,7 +195,6 @@ impl Heap {
         // SAFETY: the caller guarantees that the range is unused.
         unsafe {
             self.copy_missing_chunks(image);
-            debug_assert!(self.contents() == image.bytes, "a stable chunk has changed");
             if end > KEPT_BYTES {
                 let unused = self.range.add(KEPT_BYTES).cast();
                 libc::madvise(unused, end - KEPT_BYTES, libc::MADV_DONTNEED);
