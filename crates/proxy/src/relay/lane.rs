@@ -23,11 +23,12 @@ use super::{
     failover::Failover,
     link::{Link, LinkEnd, State},
     login::Login,
+    place::Scope,
     queue::{Dispatch, InFlight, Queue},
     request::{Kind, PendingRequest, Progress},
     session::Session,
 };
-use crate::{Router, barriers::Barrier, router::LinkPlace, sessions::Need};
+use crate::{Router, barriers::Barrier, local_reads, router::LinkPlace, sessions::Need};
 
 #[derive(Debug)]
 pub(super) struct Lane {
@@ -51,6 +52,9 @@ pub(super) struct Lane {
     pub(super) refusal: Option<Bytes>,
     /// See [`LinkEnd::is_paused`].
     pub(super) is_paused: bool,
+    /// A linearizable read in flight, whose reply will show that the server has caught up: the
+    /// request's own position, and the proxy's at the time when it was sent.
+    pub(super) confirming: Option<(u64, local_reads::Position)>,
 }
 
 /// A subscriber's place in the messages of one shard.
@@ -82,6 +86,7 @@ impl Lane {
             barrier: None,
             refusal: None,
             is_paused: false,
+            confirming: None,
         }
     }
 
@@ -349,14 +354,17 @@ impl Lane {
             };
             env.router.counts.retried_writes += u64::from(request.may_be_recorded() && request.kind.writes());
             let local_reads = &env.router.shard(self.shard).local_reads;
-            request.confirms = None;
+            self.confirming.take_if(|(position, _)| request.position <= *position);
             // A numbered read may be answered with the recorded reply to an earlier attempt.
             if local_reads.is_enabled(client.context.database)
                 && request.kind.only_reads()
                 && request.seq.is_none()
             {
                 envelope.is_local = self.link.member().is_some_and(|server| local_reads.allows(server));
-                request.confirms = (!envelope.is_local).then(|| local_reads.position());
+                // The parts of a split command share one position.
+                if !envelope.is_local && matches!(request.scope, Scope::One) {
+                    self.confirming.get_or_insert((request.position, local_reads.position()));
+                }
             }
             let out = &mut self.link.to_server;
             if !env.router.is_unsharded()

@@ -161,7 +161,7 @@ impl Queue {
 
     /// Marks the next request as sent with sequence number `seq`. `began_at` is recorded only for
     /// the first attempt.
-    pub(super) fn send(&mut self, seq: Option<Seq>, began_at: Duration) -> &mut PendingRequest {
+    pub(super) fn send(&mut self, seq: Option<Seq>, began_at: Duration) -> &PendingRequest {
         let request = &mut self.requests[self.sent];
         request.seq = seq;
         if request.progress == Progress::New {

@@ -63,7 +63,9 @@ impl Lane {
             Some(first) if first.is_cancelled() && frame[0] == b':' => self.restart_first(),
             Some(first) => {
                 // A server refuses or queues a read without asking a quorum.
-                if let Some(sent_at) = first.confirms
+                if let Some((position, sent_at)) =
+                    self.confirming.take_if(|(position, _)| *position <= first.position)
+                    && position == first.position
                     && frame[0] != b'-'
                     && frame != QUEUED
                 {

@@ -13,7 +13,6 @@ use super::{
     context::Transaction,
     place::{Scope, is_word},
 };
-use crate::local_reads::Position;
 
 /// Memory of a word in addition to its bytes.
 const WORD_OVERHEAD_BYTES: usize = 48;
@@ -38,9 +37,6 @@ pub(super) struct PendingRequest {
     /// The request's number in the relay's session of that shard.
     pub(super) seq: Option<Seq>,
     pub(super) progress: Progress,
-    /// Set if the latest attempt is a linearizable read that can show that its server has reached
-    /// this position.
-    pub(super) confirms: Option<Position>,
     /// The open transaction that this request continues, carried here while it moves between lanes.
     pub(super) transaction: Option<Box<Transaction>>,
 }
@@ -156,7 +152,6 @@ impl PendingRequest {
             shard: ShardId::default(),
             seq: None,
             progress: Progress::New,
-            confirms: None,
             transaction: None,
         }
     }
