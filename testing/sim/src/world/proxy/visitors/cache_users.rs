@@ -1,6 +1,6 @@
 //! Cache users: visitors that check the guarantees of local reads.
 //!
-//! They increment and read a few shared counters, in a database with local reads or in its
+//! Users increment and read a few shared counters, in a database with local reads or in its
 //! linearizable neighbor. Another host increments the same counters without the proxy, and
 //! sometimes changes the setting. Counters only grow, so each guarantee is a lower bound.
 
