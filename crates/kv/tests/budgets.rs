@@ -1,6 +1,7 @@
 //! A write has separate budgets for time and memory, and its error names the one that it exceeds.
 
 use pontoon_kv::{Command, CommandError, FeatureLevel, Limits, Reply};
+use pontoon_random::{Rng, for_seeds, scaled};
 
 use crate::common::*;
 
@@ -169,6 +170,49 @@ fn compiling_a_library_is_slow_work_only_once_per_entry() {
     assert_eq!(slow_steps(Group::new(), &["FCALL f 0"; 20]), once);
     assert!(slow_steps(Group::new(), &["FCALL f 0", "SCRIPT FLUSH", "FCALL f 0"]) >= 2 * once);
     assert!(slow_steps(Group::at_level(pontoon_kv::FeatureLevel::FIRST), &["FCALL f 0"; 20]) > 10 * once);
+}
+
+/// An entry has more sources than it can remember, and some of them are too large to be cached.
+#[test]
+fn random_calls_cost_the_same_with_a_warm_or_cold_cache() {
+    const SOURCES: u64 = 12;
+    let load = |number: u64, rng: &mut Rng| {
+        let unused = "k[1] = k[2] ".repeat(*rng.pick(&[0, 50, 2_000, 2_000, 70_000]));
+        let flags = rng.pick(&["", "'no-writes'"]);
+        let library = format!(
+            "#!lua name=l{number}\nredis.register_function{{function_name = 'f{number}', flags = {{{flags}}}, \
+             callback = function(k, a) local function _() {unused} end return a[1] + 1 end}}"
+        );
+        words(&["FUNCTION", "LOAD", "REPLACE", &library])
+    };
+    let draw = |rng: &mut Rng| {
+        let (number, argument) = (rng.below(SOURCES), *rng.pick(&["1", "1", "1", "fails"]));
+        match rng.below(30) {
+            0 => command("SCRIPT FLUSH"),
+            1 => load(number, rng),
+            2..6 => command(&format!("FCALL_RO f{number} 0 {argument}")),
+            6..12 => eval(&format!("{} return {argument}", "call = nil ".repeat(number as usize * 200))),
+            _ => command(&format!("FCALL f{number} 0 {argument}")),
+        }
+    };
+    for_seeds(0..scaled(15), |seed| {
+        let (mut rng, mut group, mut seqs) = (Rng::new(seed), Group::new(), 1..);
+        for number in 0..SOURCES {
+            assert_eq!(group.execute(load(number, &mut rng)), value(&format!("l{number}")));
+        }
+        let session = group.open_server();
+        for _ in 0..5 {
+            let calls = seqs.by_ref().take(40).map(|seq| plain(session, seq, draw(&mut rng)));
+            let entries = [group.entry(&Vec::from_iter(calls))];
+            let store = group.machine.store().clone();
+            let warm = (group.machine.apply(&entries).unwrap(), group.machine.slow_steps());
+            let cold = std::thread::spawn(move || {
+                let mut machine = open(store);
+                (machine.apply(&entries).unwrap(), machine.slow_steps())
+            });
+            assert_eq!(cold.join().unwrap(), warm);
+        }
+    });
 }
 
 /// The collection reports a cost while it shrinks the string table, and then takes that cost back.
