@@ -1,6 +1,9 @@
 //! Reads that share a pipeline in the proxy must look exactly like those that don't.
 
+#![expect(clippy::print_stdout, reason = "a failed test shows its seed")]
+
 use pontoon_resp::Reply;
+use pontoon_swarm::{Rng, seeds};
 
 use crate::{
     proxy::{await_all, route},
@@ -10,6 +13,7 @@ use crate::{
 /// A client with a key of its own, whose value it knows.
 struct Reader {
     connection: Connection,
+    greeting: String,
     key: String,
     value: Reply,
 }
@@ -18,8 +22,9 @@ struct Reader {
 fn crowd(proxy: &Proxy, greetings: &[&str]) -> Vec<Reader> {
     let connect = |number: usize| {
         let (mut connection, key) = (proxy.connect(), format!("k{}", number / greetings.len()));
-        assert_eq!(connection.ask(greetings[number % greetings.len()]), Reply::Ok);
-        Reader { connection, key, value: Reply::Nil }
+        let greeting = greetings[number % greetings.len()].to_string();
+        assert_eq!(connection.ask(&greeting), Reply::Ok);
+        Reader { connection, greeting, key, value: Reply::Nil }
     };
     (0..64 * greetings.len()).map(connect).collect()
 }
@@ -31,7 +36,7 @@ fn send_reads(readers: &mut [Reader]) {
 }
 
 fn check_replies(readers: &mut [Reader]) {
-    for Reader { connection, key, value } in readers {
+    for Reader { connection, key, value, .. } in readers {
         assert_eq!(connection.receive().as_ref(), Some(&*value), "{key}");
     }
 }
@@ -48,31 +53,58 @@ fn await_sharing(cluster: &Cluster, admin: &mut Connection, readers: &mut [Reade
     });
 }
 
+/// Draws a value whose reply may be near the size at which a client or a pipeline stops sharing.
+fn draw_value(rng: &mut Rng) -> String {
+    let sizes = *rng.pick(&[(0, 0), (0, 100), (0, 100), (4_060, 4_100), (65_000, 66_000), (0, 500_000)]);
+    format!("{:08}", rng.below(100_000_000)) + &"v".repeat(rng.within(sizes) as usize)
+}
+
+impl Reader {
+    /// Changes the key through another proxy, so that this one can't foresee the next reply.
+    fn overwrite(&mut self, other: &mut Connection, rng: &mut Rng) {
+        other.ask(&self.greeting);
+        other.call(&["DEL", &self.key]);
+        other.call(&[*rng.pick(&["SET", "SET", "SET", "LPUSH"]), &self.key, &draw_value(rng)]);
+        self.value = other.call(&["GET", &self.key]);
+    }
+}
+
 #[test]
-fn each_client_gets_its_own_replies_in_order_through_a_kill() {
-    let mut cluster = Cluster::start(3, &[]);
-    await_all(&cluster);
-    let proxy = Proxy::start(&cluster, &[]);
-    let (mut admin, mut readers) = (proxy.connect(), crowd(&proxy, &["SELECT 0", "SELECT 1"]));
-    for round in 0..6 {
-        await_sharing(&cluster, &mut admin, &mut readers);
-        let victim = (round == 3).then(|| route(&cluster, &proxy));
-        victim.inspect(|id| cluster.pause(*id));
-        send_reads(&mut readers);
-        // These writes arrive while the reads are in flight, and must not overtake them.
-        let mut writes = Vec::new();
-        for (at, Reader { connection, key, .. }) in readers.iter_mut().enumerate() {
-            if at % 7 == round {
-                let value = format!("{round}.{at}").repeat(if at % 5 == 0 { 3_000 } else { 1 });
-                connection.send(format!("SET {key} {value}\r\n").as_bytes()).unwrap();
-                writes.push((at, bulk(&value)));
+fn random_clients_get_their_own_replies_in_order() {
+    for seed in seeds(1) {
+        println!("PONTOON_SEED={seed}");
+        let (mut rng, mut cluster) = (Rng::new(seed), Cluster::start(3, &[]));
+        await_all(&cluster);
+        let proxy = Proxy::start(&cluster, &[]);
+        let (mut admin, mut readers) = (proxy.connect(), crowd(&proxy, &["SELECT 0", "SELECT 1"]));
+        let other_proxy = Proxy::start(&cluster, &[]);
+        let (mut writer, fatal_round) = (other_proxy.connect(), rng.below(8));
+        for round in 0..8 {
+            await_sharing(&cluster, &mut admin, &mut readers);
+            for _ in 0..rng.below(5) {
+                let at = rng.index(readers.len());
+                readers[at].overwrite(&mut writer, &mut rng);
             }
-        }
-        victim.inspect(|id| cluster.kill(*id));
-        check_replies(&mut readers);
-        for (at, value) in writes {
-            assert_eq!(readers[at].connection.receive(), Some(Reply::Ok));
-            readers[at].value = value;
+            let victim = (round == fatal_round).then(|| route(&cluster, &proxy));
+            victim.inspect(|id| cluster.pause(*id));
+            rng.shuffle(&mut readers);
+            send_reads(&mut readers);
+            // While the reads are in flight, a client leaves, and others send writes.
+            readers.swap_remove(rng.index(readers.len()));
+            let mut writes = Vec::new();
+            for (at, Reader { connection, key, .. }) in readers.iter_mut().enumerate() {
+                if rng.one_in(7) {
+                    let value = format!("{round}.{at}").repeat(if rng.one_in(5) { 3_000 } else { 1 });
+                    connection.send(format!("SET {key} {value}\r\n").as_bytes()).unwrap();
+                    writes.push((at, bulk(&value)));
+                }
+            }
+            victim.inspect(|id| cluster.kill(*id));
+            check_replies(&mut readers);
+            for (at, value) in writes {
+                assert_eq!(readers[at].connection.receive(), Some(Reply::Ok));
+                readers[at].value = value;
+            }
         }
     }
 }
