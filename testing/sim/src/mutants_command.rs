@@ -14,7 +14,8 @@ use pontoon_sim::{
 
 use super::say;
 
-/// Time limit for a run. A longer run counts as hanging, and a test that hangs has found the bug.
+/// Time limit for a run. Exceeding it doesn't count as finding the bug, because an overloaded
+/// machine has the same effect.
 const RUN_MAX: Duration = Duration::from_secs(60);
 
 /// Runs a case's test in this process, with or without its bug. Returns whether it passed.
@@ -85,7 +86,7 @@ fn failure(case: usize, plant: bool, seed: u64) -> Option<String> {
         if start.elapsed() > RUN_MAX {
             child.kill().expect("a child can be killed");
             child.wait().expect("a child can be waited for");
-            return Some(format!("a run that hangs for {} s", RUN_MAX.as_secs()));
+            panic!("{command:?} took over {RUN_MAX:?}: either it hangs, or the machine is overloaded");
         }
         thread::sleep(Duration::from_millis(2));
     };
