@@ -149,7 +149,10 @@ impl Model {
         for name in command.keys() {
             if let Some(Key { value: Value::String(value), .. }) = keys.get(name) {
                 assert!(name.len() <= self.limits.key_bytes_max as usize, "{command:?} has a long key");
-                assert!(value.len() <= self.limits.value_bytes_max as usize, "{command:?} has a long value");
+                let max = self.limits.value_bytes_max as usize;
+                // A string that was already longer is a sparse bitmap, which has its own limit.
+                let is_sparse = command.name() == "append" && value.len() - command.args()[1].len() > max;
+                assert!(value.len() <= max || is_sparse, "{command:?} has a long value");
             }
         }
     }
