@@ -198,7 +198,7 @@ fn random_calls_cost_the_same_with_a_warm_or_cold_cache() {
     for_seeds(0..scaled(15), |seed| {
         let (mut rng, mut group, mut seqs) = (Rng::new(seed), Group::new(), 1..);
         for number in 0..SOURCES {
-            assert_eq!(group.execute(load(number, &mut rng)), value(&format!("l{number}")));
+            assert_eq!(group.execute(load(number, &mut rng)), value(format!("l{number}")));
         }
         let session = group.open_server();
         for _ in 0..5 {
