@@ -19,7 +19,8 @@ use std::{fmt, ops::AddAssign, sync::LazyLock};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Change, Command, CommandError, Database, Limits, Machine, MemStore, Proposal, Reader, Reply,
+    Applied, Change, Command, CommandError, Database, Entry, Index, Limits, Machine, MemStore, Proposal,
+    Reader, Reply,
     fuzz::{free_all, user_change},
     rdb::{self, Malformed, Record, Version},
     registry::Categories,
@@ -158,6 +159,14 @@ fn finish(run: &mut Run) {
     // The states of two replicas are always compared once the run is over.
     run.requests = run.generator.shape.requests_max;
     run.replicate(&mut reopen(&MemStore::new()));
+    // The chunks of a flushed or expired key become garbage only once the reaper reaches that key.
+    for _ in 0..run.store().len() {
+        if !run.machine.has_work() {
+            break;
+        }
+        let Applied { index, term, clock, .. } = *run.machine.applied();
+        run.machine.apply(&[Entry { index: Index(index.0 + 1), term, clock, ..Entry::default() }]).unwrap();
+    }
     free_all(&mut run.machine);
 }
 
