@@ -17,6 +17,7 @@ def test_worker(pontoon):
 """
 
 
+@pytest.mark.priority
 @pytest.mark.tools("wheel", "node-clients")
 def test_examples(pontoon):
     directory = Path(tempfile.mkdtemp())
