@@ -130,6 +130,12 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "the servers of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} hold different data"
+      - alert: PontoonUnchecked
+        expr: min by (job, shard) (pontoon_consistency_on_schedule) == 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "the consistency check of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is overdue or turned off"
       - alert: PontoonOverLimit
         # Job queues retry a refused request forever, and often log nothing.
         expr: sum by (job, shard, setting) (increase(pontoon_limit_refusals_total[15m])) >= 3

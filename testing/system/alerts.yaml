@@ -144,3 +144,15 @@ tests:
         eval_time: 1m
         exp_samples:
           - { labels: "{}", value: 1 }
+  - name: a consistency check that stays off
+    interval: 1m
+    input_series:
+      - { series: 'pontoon_consistency_on_schedule{job="pontoon",instance="1"}', values: 1x20 0x20 }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing",alertname="PontoonUnchecked"})
+        eval_time: 30m
+        exp_samples: []
+      - expr: count(ALERTS{alertstate="firing",alertname="PontoonUnchecked"})
+        eval_time: 40m
+        exp_samples:
+          - { labels: "{}", value: 1 }

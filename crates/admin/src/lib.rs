@@ -48,7 +48,7 @@ pub use self::{
     slow::{SlowReport, SlowRequest},
     status::{
         Archiver, Consistency, CrossSlot, DatabaseStatus, Eviction, Member, MemberRole, Proxy, Role,
-        ServerStatus, Split, SplitPhase, Upgrade,
+        Schedule, ServerStatus, Split, SplitPhase, Upgrade,
     },
 };
 
@@ -106,7 +106,7 @@ mod tests {
         macro_rules! check {
             ($json:tt: $($name:ident),+) => { $(assert_eq!(decode::<$name>(json!($json)), $name::Unknown);)+ };
         }
-        check!("new": Cause, Fault, MemberRole, Part, Role, SplitPhase, Verdict);
+        check!("new": Cause, Fault, MemberRole, Part, Role, Schedule, SplitPhase, Verdict);
         check!({ "kind": "new", "servers": "all" }: Change, Upgrade);
     }
 

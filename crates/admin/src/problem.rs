@@ -21,7 +21,7 @@ pub struct Diagnosis {
     pub health: Health,
     /// All members of the shard, so that a client can ask the others, too.
     pub members: Vec<Member>,
-    /// The findings of the background check, or `None` if it is off.
+    /// The findings of the background check, or `None` at feature level 1.
     pub consistency: Option<Consistency>,
     /// Current problems, followed by past problems.
     pub problems: Vec<Problem>,
@@ -102,6 +102,8 @@ pub enum Cause {
     CorruptKeys,
     /// The members hold different data.
     Diverged,
+    /// The consistency check is overdue or turned off.
+    Unchecked,
     /// A write has taken far more time or memory than its budget allows.
     RunawayWrite,
     /// A cluster limit keeps refusing requests, which may block a job queue.

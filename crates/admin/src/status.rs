@@ -101,14 +101,37 @@ pub struct ServerStatus {
 /// The findings of the check with which a shard's members compare their data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consistency {
+    /// Whether passes are completing.
+    #[serde(default)]
+    pub schedule: Schedule,
     /// Seconds since the last complete pass over the data ended, or `None` if there was none yet.
     pub pass_age_s: Option<u64>,
     /// The members that missed a part of that pass.
     pub absent: Vec<u64>,
-    /// The members whose data differs from a quorum's. If no quorum agrees, all that were compared.
+    /// The suspects: the members whose data differs from a quorum's or the trusted server's, and
+    /// their copies. If no quorum agrees, all that were compared.
     pub diverged: Vec<u64>,
-    /// The diverged member that has been told to stop.
-    pub quarantined: Option<u64>,
+    /// The server whose data the operator has declared correct.
+    pub trusted: Option<u64>,
+    /// Whether a member has installed a suspect's snapshot, so that agreement proves nothing.
+    #[serde(default)]
+    pub was_copied: bool,
+}
+
+/// Whether the consistency check is keeping to its schedule.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Schedule {
+    /// Passes take about as long as `consistency-check-rate` implies.
+    OnTime,
+    /// The next pass should have ended long ago.
+    Overdue,
+    /// `consistency-check-rate` is 0.
+    Off,
+    /// A state added by a newer version.
+    #[default]
+    #[serde(other)]
+    Unknown,
 }
 
 /// A server's role in its current term.
@@ -300,6 +323,16 @@ impl std::fmt::Display for Consistency {
         f.write_str("consistency check: ")?;
         if !self.diverged.is_empty() {
             write!(f, "MISMATCH on {}; ", crate::name_all("server", &self.diverged))?;
+        }
+        if let Some(server) = self.trusted {
+            write!(f, "server {server} is trusted; ")?;
+        } else if self.was_copied {
+            f.write_str("a suspect has sent a snapshot, so agreement won't end the mismatch; ")?;
+        }
+        match self.schedule {
+            Schedule::Overdue => f.write_str("OVERDUE; ")?,
+            Schedule::Off => f.write_str("turned off; ")?,
+            Schedule::OnTime | Schedule::Unknown => {}
         }
         match self.pass_age_s {
             None => f.write_str("no complete pass yet")?,

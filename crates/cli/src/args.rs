@@ -35,7 +35,7 @@ pub use self::cluster::{
     ConfigArgs, DrainArgs, EachArgs, MeetArgs, RemoveServerArgs, TransferLeaderArgs, UpgradeArgs, WaitArgs,
 };
 pub use self::containers::{ReadyArgs, SecretArgs};
-pub use self::diagnosis::{DoctorArgs, SlowArgs};
+pub use self::diagnosis::{DoctorArgs, MismatchArgs, SlowArgs};
 pub use self::directories::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, VerifyArgs};
 pub use self::proxy::ProxyArgs;
 pub use self::split::{PinArgs, SplitArgs, UnpinArgs};
@@ -90,6 +90,8 @@ pub enum Command {
     Doctor(DoctorArgs),
     /// Show recent slow requests and where they spent their time
     Slow(SlowArgs),
+    /// List the keys that differ between servers, or end a mismatch
+    Mismatch(MismatchArgs),
     /// Remove a server from the cluster
     RemoveServer(RemoveServerArgs),
     /// Stop a server gracefully, without interrupting clients

@@ -12,6 +12,7 @@ pub mod directories;
 mod examination;
 pub mod meet;
 pub mod metadata;
+pub mod mismatch;
 pub mod pins;
 pub mod proxy;
 pub mod recover;

@@ -27,8 +27,8 @@ use std::{
 
 use args::Command;
 use commands::{
-    archive, backup, cert, client, cluster, containers, diagnosis, directories, meet, pins, proxy, recover,
-    reference, serve, settings, split, status, wait,
+    archive, backup, cert, client, cluster, containers, diagnosis, directories, meet, mismatch, pins, proxy,
+    recover, reference, serve, settings, split, status, wait,
 };
 use nix::sys::stat::{Mode, umask};
 use process::{allocator, panics};
@@ -74,6 +74,7 @@ fn main() -> ExitCode {
         Command::Status(args) => status::run(args),
         Command::Doctor(args) => diagnosis::doctor(args),
         Command::Slow(args) => diagnosis::slow(args),
+        Command::Mismatch(args) => mismatch::run(args),
         Command::Bench(args) => bench::run(*args),
         Command::Backup(args) => backup::run(args),
         Command::Archive(args) => archive::run(&args),

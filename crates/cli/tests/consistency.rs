@@ -31,15 +31,24 @@ fn await_diverged_members(cluster: &Cluster, count: usize) {
 }
 
 #[test]
-fn a_diverged_server_stops_until_it_is_replaced() {
+fn an_outvoted_server_stands_aside_unless_it_is_needed() {
     let mut cluster = diverged(3);
-    assert!(!cluster.await_end(3).success());
-    cluster.restart(3);
-    assert!(!cluster.await_end(3).success());
-    cluster.await_log(3, "this server's data has diverged");
-    cluster.await_leader();
+    cluster.await_log(3, "data differs from a quorum's");
     await_diverged_members(&cluster, 1);
+    let admin_port = cluster.admin_port(3);
+    assert_eq!(http_get(admin_port, "/readyz").0, 503);
+    cluster
+        .wait_until("a rollout can continue", || http_get(admin_port, "/readyz?exclude=mismatch").0 == 200);
     cluster.run_at(1, &["doctor"]).expect(1, &["The data on server 3 has diverged", "MISMATCH on server 3"]);
+    let versions = ["servers 1 and 2: \"WRONGTYPE", "server 3: \"WRONGTYPE"];
+    cluster.run(&["mismatch"]).expect(1, &["key \"key\"", versions[0], versions[1], "1 key differs"]);
+
+    cluster.kill(2);
+    cluster.wait_until("the suspect serves", || http_get(admin_port, "/readyz").0 == 200);
+    cluster.run(&["mismatch"]).expect(1, &["not compared: server 2", "compared servers 1 and 3"]);
+    cluster.restart(2);
+    cluster.wait_until("the suspect stands aside", || http_get(admin_port, "/readyz").1.contains("differs"));
+    cluster.kill(3);
     cluster.delete_data(3);
     cluster.join(3);
     await_diverged_members(&cluster, 0);
@@ -47,11 +56,22 @@ fn a_diverged_server_stops_until_it_is_replaced() {
 
 #[test]
 fn without_a_majority_the_operator_decides() {
-    let cluster = diverged(2);
+    let mut cluster = diverged(2);
     await_diverged_members(&cluster, 2);
     cluster.run_at(1, &["status"]).expect(1, &["MISMATCH on servers 1 and 2"]);
-    assert_eq!(cluster.connect(2).ask("SET key repaired"), Reply::Ok);
+    cluster.run(&["config", "consistency-check-rate", "0"]).expect(0, &[]);
+    cluster.run(&["doctor"]).expect(1, &["has diverged", "The consistency check is turned off"]);
+    cluster.run(&["mismatch", "--trust", "7"]).expect(1, &["no voter has this id"]);
+    cluster.run(&["mismatch", "--dismiss"]).expect(0, &[]);
     await_diverged_members(&cluster, 0);
+
+    // Several pages of the listing, with a missing key and a difference deep inside a value.
+    let script = "local text = redis.pcall('LLEN', 'key').err redis.call('SET', text, 1) \
+        for i = 1, 6 do redis.call('SET', i, ('x'):rep(1e6) .. (i == 4 and text or '')) end return 1";
+    assert_eq!(cluster.connect(2).call(&["EVAL", script, "0"]), Reply::Integer(1));
+    let lines = ["key \"4\"", "server 1: missing", "server 2: missing", "4 keys differ"];
+    cluster.run(&["mismatch"]).expect(1, &lines);
+    cluster.skip_final_comparison("the differences remain");
 }
 
 #[test]

@@ -122,6 +122,9 @@ pub fn outage(cause: Outage) -> &'static str {
              servers that `pontoon status` reports as down"
         }
         Outage::Removed => "this server was removed from the cluster; use another server",
+        Outage::Outvoted => {
+            "this server's data differs from a quorum's; use another server, and run `pontoon mismatch`"
+        }
         Outage::DiskFull => "this server's disk is full; use another server, and add disk space",
     }
 }
@@ -178,6 +181,13 @@ fn refused(refusal: Refusal) -> Reply {
         }
         Refusal::Diverged => {
             "ERR not done: the servers' data has diverged, so resolve that first: see docs/operations/divergence.md"
+        }
+        Refusal::NoMismatch => {
+            "ERR not executed: the consistency check hasn't reported a mismatch: see `pontoon status`"
+        }
+        Refusal::NotAVoter => "ERR not executed: no voter has this id: `pontoon status` lists them",
+        Refusal::NotUpgraded => {
+            "ERR not executed: this needs a newer feature level: run `pontoon upgrade` first"
         }
         Refusal::LastMember => {
             "ERR not executed: this is the last member that can vote: add another server first"
@@ -276,7 +286,7 @@ pub(crate) fn outcome(answer: &Answer, wording: impl Wording) -> (Outcome, Optio
 mod tests {
     use super::*;
 
-    const REASONS: [NotExecuted; 9] = [
+    const REASONS: [NotExecuted; 10] = [
         NotExecuted::Rejoining,
         NotExecuted::NoOwner,
         NotExecuted::NoMajority,
@@ -286,6 +296,7 @@ mod tests {
         NotExecuted::OutOfService(Outage::CutOff),
         NotExecuted::OutOfService(Outage::Removed),
         NotExecuted::OutOfService(Outage::DiskFull),
+        NotExecuted::OutOfService(Outage::Outvoted),
     ];
 
     #[test]

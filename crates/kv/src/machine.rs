@@ -442,7 +442,7 @@ impl<S: Store> Machine<S> {
                 || applier.state.len() >= BATCH_RECORDS_MAX
                 || applier.weight() >= BATCH_WEIGHT_MAX
                 || applier.state.outbox.is_full()
-                || applier.members.consistency.round.index == entry.index
+                || applier.members.consistency.needs_view_at(entry.index)
             {
                 break;
             }

@@ -431,6 +431,8 @@ pub enum Outage {
     Removed,
     /// The member drops entries, because its disk is full.
     DiskFull,
+    /// The member's data differs from that of a working quorum. It still takes admin requests.
+    Outvoted,
 }
 
 /// The reason why the outcome of a request is unknown.

@@ -13,6 +13,7 @@ mod ready;
 mod service;
 mod splitting;
 mod standbys;
+mod suspects;
 mod time;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -53,6 +54,9 @@ pub struct Replica {
     bootstrap_votes: BootstrapVotes,
     monitor: Monitor,
     disk_space: ClusterSpace,
+    /// If a quorum has outvoted this member: the tick until which it sends its clients away.
+    outvoted_until: Option<u64>,
+    is_check_overdue: bool,
 
     requests: Requests,
     read_index: ReadIndex,
@@ -61,6 +65,8 @@ pub struct Replica {
     writes: WriteQueue,
     trim: Trim,
     views: SnapshotViews,
+    /// The sender of the snapshot that is being installed.
+    snapshot_sender: Option<NodeId>,
     applied: Index,
     apply_lag: ApplyLag,
     empty_entries: EmptyEntries,
@@ -107,6 +113,9 @@ impl Replica {
             disk_space: ClusterSpace::default(),
             read_index: ReadIndex::default(),
             writes,
+            outvoted_until: None,
+            is_check_overdue: false,
+            snapshot_sender: None,
             views: SnapshotViews::default(),
             members: Arc::default(),
             membership: Arc::default(),
@@ -236,6 +245,7 @@ impl Replica {
             disk_full: self.is_cluster_full(),
             clock_ahead_ms: if self.leads() { self.clock.ahead_ms(self.clock_state()) } else { 0 },
             apply_state: self.apply_state(),
+            is_check_overdue: self.is_check_overdue,
             waiting: self.waiting() as u64,
             local_reads: self.read_index.reads.local_reads(),
             is_stopping: self.requests.is_stopping(),

@@ -77,6 +77,8 @@ pub struct Status {
     pub clock_ahead_ms: u64,
     /// Whether the state machine is keeping up with the log.
     pub apply_state: ApplyState,
+    /// Whether a pass of the consistency check is taking much longer than its rate explains.
+    pub is_check_overdue: bool,
     /// The number of requests without an answer.
     pub waiting: u64,
     /// The number of [recent reads](crate::Request::RecentRead) so far that needed no quorum.

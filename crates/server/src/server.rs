@@ -40,7 +40,7 @@ use crate::{
     peer::{self, GroupSink, Peers},
     settings::GROUP,
     workers::{
-        ApplyWatch, Fatal, OnDemand, QUARANTINED, StagedSnapshots, digest, evict, pin_for_backups,
+        ApplyWatch, ComparedView, Fatal, OnDemand, StagedSnapshots, digest, evict, pin_for_backups,
         threads::Threads,
     },
 };
@@ -115,9 +115,6 @@ impl Server {
         let fatal = Fatal(fatal);
         let recovered = Recovered::open(&directory, &settings, GROUP, notifier(core.clone(), fatal.clone()))?;
         recovered.check_purpose(&settings)?;
-        if recovered.machine.members().consistency.quarantined == Some(settings.node) {
-            return Err(StartError { text: QUARANTINED.into(), cause: Cause::Permanent });
-        }
 
         // Members refuse an old copy of a data directory, which they recognize by the end of its
         // log.
@@ -166,7 +163,9 @@ impl Server {
             Sampler::new(disks.log.watch.clone(), disks.state.watch.clone(), stalls, run_mark.follows_crash);
         let config = settings.replica_config(recovered.seed, directory.id(), addresses);
         let apply_watch = Arc::new(ApplyWatch::new(disks.state.watch.clone()));
+        let compared = Arc::new(ComparedView::default());
         let builder = CoreBuilder {
+            compared: compared.clone(),
             apply_watch: apply_watch.clone(),
             inbox: inbox.clone(),
             events,
@@ -181,6 +180,7 @@ impl Server {
         runtime.spawn(first_users::report_ignored_flags(settings.cluster.clone(), core.clone()));
         let (stop, mut stopped) = watch::channel(false);
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
+        service.compared.get_or_init(|| compared);
         service.peers.get_or_init(|| peers.clone());
         runtime.spawn(first_users::follow_password(service.clone()));
         if let Some(admin) = &admin {

@@ -94,7 +94,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
           readinessProbe:
-            httpGet: { path: /readyz, port: admin }
+            # An unready pod would block the rollout of a fix for a mismatch.
+            httpGet: { path: "/readyz?exclude=mismatch", port: admin }
             periodSeconds: 2
             timeoutSeconds: 3
           lifecycle:

@@ -4,6 +4,7 @@
 //!   randomness.
 //! - [`scenario`]: random runs, drawn from a seed. [`shrink`] makes a failing scenario smaller.
 //! - [`gray`]: random runs in which a cluster must serve while servers are degraded.
+//! - [`divergence`]: random runs in which some replicas store a wrong value.
 //! - [`scripts`]: runs that reach a rare situation on purpose.
 //! - [`lab`]: the tests of MIT's Raft-based key-value lab, for any [`cluster`]: simulated, or of
 //!   real [`processes`].
@@ -15,6 +16,7 @@ pub mod client;
 pub mod cluster;
 pub mod command;
 pub mod counts;
+pub mod divergence;
 pub mod gray;
 pub mod history;
 pub mod lab;

@@ -14,7 +14,7 @@ use std::{
 use clap::{CommandFactory, Parser, Subcommand};
 use pontoon_sim::{
     counts::Counts,
-    gray,
+    divergence, gray,
     scenario::{Report, Scenario},
     shrink::shrink,
     time::SECOND,
@@ -53,6 +53,10 @@ struct Args {
     #[arg(long, conflicts_with_all = ["applications", "proxy", "local_reads", "splits"])]
     #[arg(conflicts_with_all = ["faults", "clerks", "plain_clients", "swarm", "faults_for_us"])]
     gray: bool,
+    /// Make one or two replicas store a wrong value, and check how the cluster handles that
+    #[arg(long, conflicts_with_all = ["gray", "applications", "proxy", "local_reads", "splits"])]
+    #[arg(conflicts_with_all = ["faults", "clerks", "plain_clients", "swarm", "faults_for_us"])]
+    divergence: bool,
     /// Let an operator split shards
     #[arg(long)]
     splits: bool,
@@ -115,9 +119,9 @@ fn main() -> ExitCode {
         }
         #[cfg(feature = "mutants")]
         (Some(Command::Mutants { names, .. }), ..) => mutants_command::hunt(names),
-        (None, Some(seed), _) if args.gray => {
+        (None, Some(seed), _) if args.gray || args.divergence => {
             report_panics(&repeat(seed, &args));
-            conclude(seed, &gray::run(seed, trace(args.trace)))
+            conclude(seed, &run(seed, &args, trace(args.trace)))
         }
         (None, Some(seed), _) => run_one(seed, &args),
         (None, None, Some(seeds)) => run_many(seeds, &args),
@@ -148,6 +152,14 @@ fn report_panics(replay: &str) {
 
 const COMMAND: &str = "cargo run --release -p pontoon-sim --";
 
+fn run(seed: u64, args: &Args, trace: Trace) -> Report {
+    match () {
+        () if args.gray => gray::run(seed, trace),
+        () if args.divergence => divergence::run(seed, trace),
+        () => draw(seed, args).run(trace),
+    }
+}
+
 fn draw(seed: u64, args: &Args) -> Scenario {
     let scenario = Scenario::from_seed(seed);
     let scenario = match (args.proxy, args.applications) {
@@ -167,6 +179,7 @@ fn repeat(seed: u64, args: &Args) -> String {
         (args.local_reads, " --local-reads"),
         (args.splits, " --splits"),
         (args.gray, " --gray"),
+        (args.divergence, " --divergence"),
     ];
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
     let shards = args.shards.map(|shards| format!(" --shards {shards}")).unwrap_or_default();
@@ -210,17 +223,16 @@ fn run_many(seeds: u64, args: &Args) -> bool {
     let (from, start) = (args.from, Instant::now());
     let (mut total, mut virtual_us, mut failed) = (Counts::default(), 0, Vec::new());
     for seed in from..from + seeds {
-        let run = || if args.gray { gray::run(seed, Trace::Off) } else { draw(seed, args).run(Trace::Off) };
         let repeat = repeat(seed, args);
         report_panics(&repeat);
         // In release builds, a panic aborts the process, after the panic hook has printed the seed.
-        let Ok(report) = std::panic::catch_unwind(run) else {
+        let Ok(report) = std::panic::catch_unwind(|| run(seed, args, Trace::Off)) else {
             failed.push(seed);
             continue;
         };
         if let Some(violation) = &report.violation {
             say(format_args!("\rseed {seed} FAILED: {violation}\n  replay: {COMMAND} {repeat}"));
-            if !args.gray {
+            if !args.gray && !args.divergence {
                 let shrunk =
                     shrink(&draw(seed, args), |scenario| scenario.run(Trace::Off).violation.is_some());
                 say(format_args!("  shrunk: {COMMAND} {}", replay(seed, args, &shrunk)));

@@ -22,6 +22,7 @@ mod clocks;
 mod cluster;
 mod connections;
 mod corruption;
+mod differences;
 mod disk;
 mod disk_faults;
 mod event;
@@ -68,6 +69,7 @@ use self::{
     transfers::Transfer,
 };
 pub(crate) use self::{
+    differences::RIGHT,
     disk::{Disk, DiskLog, Synced},
     eviction::tiny_quotas,
     idioms::LOCK_MS_MAX,
@@ -196,6 +198,8 @@ pub struct World {
     snapshot_bytes: Option<u64>,
     faults: faults::Faults,
     gray_faults: gray_faults::GrayFaults,
+    /// The servers that store wrong values.
+    faulty: BTreeSet<Server>,
     /// Total number of ticks by which the servers' clocks have jumped ahead.
     ticks_jumped: u64,
     /// The servers whose clocks are or were wrong.
@@ -244,6 +248,7 @@ impl World {
             snapshot_bytes: None,
             faults: faults::Faults::new(rng.fork()),
             gray_faults: gray_faults::GrayFaults::default(),
+            faulty: BTreeSet::new(),
             ticks_jumped: 0,
             wrong_clocks: BTreeSet::new(),
             clock_error_ms_max: 0,

@@ -1,5 +1,6 @@
 //! The crate's integration tests, with a module for each subject.
 
+mod divergence;
 mod gray;
 mod lab;
 mod lab_processes;

@@ -115,7 +115,7 @@ impl ShardClient {
     }
 
     /// Makes the client wait for a server that is out of service, as [`Connection::visit`] does.
-    pub(crate) fn visiting(self) -> ShardClient {
+    pub fn visiting(self) -> ShardClient {
         ShardClient { is_visitor: true, ..self }
     }
 

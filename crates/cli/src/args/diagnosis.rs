@@ -1,7 +1,7 @@
-//! Arguments of `pontoon doctor` and `pontoon slow`.
+//! Arguments of `pontoon doctor`, `slow` and `mismatch`.
 
 use clap::Args;
-use pontoon_cli_support::args::CallArgs;
+use pontoon_cli_support::args::{CallArgs, ShardArg};
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -33,4 +33,26 @@ pub struct SlowArgs {
     /// Print JSON, including the time spent in every stage
     #[arg(long)]
     pub json: bool,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Reads all data on every server as of one log entry, which needs admin rights. --timeout applies per \
+request.
+
+Exit codes: 0 all servers agree; 1 they differ, or one couldn't be compared.")]
+pub struct MismatchArgs {
+    /// Show at most this many keys
+    #[arg(long, value_name = "N", default_value_t = 100, conflicts_with_all = ["trust", "dismiss"])]
+    pub limit: usize,
+    /// Declare this server's data correct, so that it leads and supplies the snapshots
+    #[arg(long, value_name = "ID", conflicts_with = "dismiss")]
+    pub trust: Option<u64>,
+    /// End the mismatch without changing any data
+    #[arg(long)]
+    pub dismiss: bool,
+    #[command(flatten)]
+    pub only: ShardArg,
+    #[command(flatten)]
+    pub call: CallArgs,
 }

@@ -7,7 +7,7 @@ pub const HEADINGS: &[(&str, &[&str])] = &[
     ("Run", &["up", "init", "serve", "proxy"]),
     ("Security", &["cert", "secret"]),
     ("Data", &["get", "put", "append", "del", "each"]),
-    ("Health", &["status", "doctor", "wait", "ready", "slow"]),
+    ("Health", &["status", "doctor", "wait", "ready", "slow", "mismatch"]),
     (
         "Cluster",
         &[

@@ -150,11 +150,9 @@ pub fn transfer_leader(args: TransferLeaderArgs) -> Result<(), Failure> {
         Some(id) => cluster.call(&["PONTOON", "TRANSFER", &id.to_string()])?,
         None => cluster.call(&["PONTOON", "TRANSFER"])?,
     };
-    let is_wanted = |leader: &u64| args.id.map_or(Some(*leader) != before, |id| *leader == id);
+    let is_wanted = |leader| args.id.map_or(Some(leader) != before, |id| leader == id);
     let reason = "leadership hasn't moved: the new leader must be running and caught up";
-    let leader = cluster.wait_until(|cluster| {
-        cluster.leader()?.filter(is_wanted).ok_or_else(|| Unmet::Because(reason.into()))
-    })?;
+    let leader = cluster.await_leader(is_wanted, reason)?;
     output::print_line(format_args!("server {leader} is now the leader"));
     Ok(())
 }
@@ -232,6 +230,13 @@ impl AdminClient {
 
     fn leader(&mut self) -> Result<Option<u64>, Failure> {
         Ok(self.status()?.leader)
+    }
+
+    /// Waits for a leader that `is_wanted` accepts, or fails with `reason`.
+    pub fn await_leader(&mut self, is_wanted: impl Fn(u64) -> bool, reason: &str) -> Result<u64, Failure> {
+        self.wait_until(|cluster| {
+            cluster.leader()?.filter(|leader| is_wanted(*leader)).ok_or_else(|| Unmet::Because(reason.into()))
+        })
     }
 
     pub fn status(&mut self) -> Result<ServerStatus, Failure> {

@@ -155,7 +155,8 @@ fn check_parent(shard: &Shard, at: Slot, begun: u64) -> Result<(), Unmet> {
             Err(Unmet::Because("one of the shard's servers is lagging".to_string()))
         }
         _ => Err(Unmet::Permanent(Failure::new(
-            "nothing has changed: the split was canceled, or one of its servers was removed or replaced; run \
+            "nothing has changed: the split was canceled, the servers' data has diverged, or one of its servers \
+             was removed or replaced; run \
              this command again",
         ))),
     }

@@ -7,19 +7,23 @@
 //!
 //! ```text
 //!  Begin ─► Report from each member ─┬─ equal ─────► the next range
-//!                                    └─ different ─► Mismatch ─► Quarantine, if that is safe
+//!                                    └─ different ─► a Mismatch, and the next range
 //! ```
 //!
 //! See `docs/design/consistency.md`.
 
 mod codec;
+pub mod listing;
+mod mismatch;
 
 use bytes::Bytes;
 
+pub use self::mismatch::{Mismatch, Reference};
+use super::split;
 use crate::{
-    ClusterTime, ConfState, Encoding, FeatureLevel, Index, Members, NodeId, Outcome, Reader, Refusal,
-    StoreError,
-    data::overlay::Overlay,
+    ClusterTime, ConfState, Database, DecodeError, Encoding, FeatureLevel, Index, Members, NodeId, Outcome,
+    Reader, Refusal, Reply, StoreError,
+    data::{counts::Counts, overlay::Overlay},
     store::{
         layout::{CONSISTENCY, SYSTEM, corrupt, system_key},
         state_hash::StateHash,
@@ -44,8 +48,19 @@ pub enum Step {
     Report(Index, Box<Digest>),
     /// Ends a round without the missing digests.
     End(Index),
-    /// Stops a round's [outlier](Round::outlier).
-    Quarantine(Index),
+    /// Reports that a member has installed a snapshot. A copy of a suspect is a suspect too.
+    Copy {
+        /// The snapshot's sender.
+        from: NodeId,
+        /// The member that has installed it.
+        to: NodeId,
+    },
+    /// Has every member pin a view for a [listing]. The reply is this entry's index.
+    Compare,
+    /// Ends the mismatch, on the operator's word.
+    Dismiss,
+    /// Makes this voter's data the [`Reference`] for the rest of the mismatch.
+    Trust(NodeId),
 }
 
 /// One member's summary of a key range.
@@ -53,8 +68,8 @@ pub enum Step {
 pub struct Digest {
     /// The member that has hashed the range.
     pub node: NodeId,
-    /// The version of the member's binary.
-    pub version: Bytes,
+    /// The estimated size of the member's whole state, counted like the size of a range.
+    pub state_bytes: u64,
     /// The hash of the range's records, computed like [`state_hash`](crate::state_hash()).
     pub hash: u128,
     /// The first store key after the range. Empty if the range reaches the end of the state.
@@ -70,8 +85,8 @@ pub struct Consistency {
     pub pass: Option<Pass>,
     /// The latest pass in which a quorum has compared every range.
     pub last_pass: Option<Pass>,
-    /// The member that must stop, and refuse to start again.
-    pub quarantined: Option<NodeId>,
+    /// The entry of the latest [`Step::Compare`], or 0.
+    pub compared: Index,
     mismatch: Mismatch,
 }
 
@@ -84,12 +99,10 @@ pub struct Round {
     pub began: ClusterTime,
     /// Whether the round is waiting for digests.
     pub is_open: bool,
-    /// Set if all members have reported with the same version, a quorum agrees, and this member is
-    /// the only suspect.
-    pub outlier: Option<NodeId>,
+    /// The approximate size of the range.
+    pub bytes: u64,
     /// The first store key of the range. After the round, the first key of the next range.
     from: Bytes,
-    bytes: u64,
     digests: Vec<Digest>,
 }
 
@@ -100,19 +113,14 @@ pub struct Pass {
     pub began: ClusterTime,
     /// The time of the latest completed round.
     pub ended: ClusterTime,
+    /// The largest [`Digest::state_bytes`] of the first completed round.
+    pub state_bytes: u64,
+    /// The total size of the completed rounds.
+    pub hashed_bytes: u64,
     /// The members that have missed a round, for example because they were down.
     pub absent: Vec<NodeId>,
-    /// The members that have failed to agree with a quorum in a round.
+    /// The members that have differed in a round, or have copied a suspect.
     differing: Vec<NodeId>,
-}
-
-/// Evidence that members hold different data.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Mismatch {
-    /// The latest log entry at which the states differed.
-    pub index: Index,
-    /// The members that differed from a quorum. If no quorum agreed, all that took part.
-    pub suspects: Vec<NodeId>,
 }
 
 /// A round's key range on a view of the state, from [`Machine::range_to_hash`](crate::Machine).
@@ -130,7 +138,7 @@ impl<R: Reader> Range<R> {
     /// # Errors
     ///
     /// Returns an error if the view can't be read. The replica must stop.
-    pub fn report(self, node: NodeId, version: &str) -> Result<Step, StoreError> {
+    pub fn report(self, node: NodeId) -> Result<Step, StoreError> {
         let (mut hash, mut bytes, mut next) = (StateHash::new(), 0, Bytes::new());
         self.view.scan(&self.from, &[], &mut |key, record| {
             if bytes > self.bytes {
@@ -141,8 +149,19 @@ impl<R: Reader> Range<R> {
             hash.pair(&key, &record);
             true
         })?;
-        let version = Bytes::copy_from_slice(version.as_bytes());
-        Ok(Step::Report(self.round, Box::new(Digest { node, version, hash: hash.digest(), next })))
+        let mut state_bytes = 0_u64;
+        for database in Database::all() {
+            let Counts { bytes, keys, expires, .. } = Counts::load(&self.view, database)?;
+            let overhead = keys.saturating_add(expires).saturating_mul(RECORD_OVERHEAD_BYTES);
+            state_bytes = state_bytes.saturating_add(bytes).saturating_add(overhead);
+        }
+        Ok(Step::Report(self.round, Box::new(Digest { node, state_bytes, hash: hash.digest(), next })))
+    }
+}
+
+impl Digest {
+    fn agrees_with(&self, other: &Digest) -> bool {
+        self.hash == other.hash && self.next == other.next
     }
 }
 
@@ -158,88 +177,134 @@ impl Round {
 }
 
 impl Members {
-    /// The unresolved mismatch, if there is one. A suspect is cleared when it has been removed, or
-    /// has agreed with a quorum for a whole pass. There is none while the check is turned off.
+    /// The unresolved mismatch among the current members, if there is one.
     pub fn mismatch(&self) -> Option<Mismatch> {
         let mut mismatch = self.consistency.mismatch.clone();
         mismatch.suspects.retain(|node| self.get(*node).is_some());
-        (!mismatch.suspects.is_empty() && self.limits.check_rate > 0).then_some(mismatch)
+        if mismatch.trusted().is_some_and(|node| self.get(node).is_none()) {
+            mismatch.reference = Reference::Quorum;
+        }
+        (!mismatch.suspects.is_empty()).then_some(mismatch)
+    }
+
+    /// Whether this member is a suspect in the [mismatch](Members::mismatch).
+    pub fn is_suspect(&self, node: NodeId) -> bool {
+        self.consistency.mismatch.suspects.contains(&node) && self.get(node).is_some()
     }
 
     pub(super) fn check(&mut self, step: &Step, membership: &ConfState, state: &mut Overlay<'_>) -> Outcome {
         if self.limits.level < FeatureLevel::SEARCH {
-            return Outcome::Refused(Refusal::Level);
+            return Outcome::Refused(Refusal::NotUpgraded);
         }
-        let nodes: Vec<NodeId> = self.iter().map(|(node, _)| node).collect();
-        let check = &mut self.consistency;
+        let mut check =
+            Consistency { mismatch: self.mismatch().unwrap_or_default(), ..self.consistency.clone() };
+        let (index, mut outcome) = (state.entry.index(), Outcome::Done);
         match *step {
             Step::Begin { after, bytes } if after == check.round.index => {
-                let (index, began, from) = (state.entry.index(), state.entry.now(), check.round.from.clone());
-                check.round = Round { index, began, is_open: true, from, bytes, ..Round::default() };
+                let (began, from) = (state.entry.now(), check.round.from);
+                check.round = Round { index, began, is_open: true, from, bytes, digests: Vec::new() };
                 check.pass.get_or_insert(Pass { began, ..Pass::default() });
             }
             Step::Report(round, ref digest)
                 if round == check.round.index && check.round.awaits(digest.node) =>
             {
                 check.round.digests.push(Digest::clone(digest));
-                if !nodes.iter().any(|node| check.round.awaits(*node)) {
-                    check.end_round(&nodes, membership);
+                if !self.iter().any(|(node, _)| check.round.awaits(node)) {
+                    check.end_round(self, membership);
                 }
             }
-            Step::End(round) if round == check.round.index => check.end_round(&nodes, membership),
-            Step::Quarantine(round) if round == check.round.index && check.round.outlier.is_some() => {
-                check.quarantined = check.round.outlier.take();
+            Step::End(round) if round == check.round.index && check.round.is_open => {
+                check.end_round(self, membership);
+            }
+            Step::Copy { from, to } if self.is_suspect(from) => {
+                check.mismatch.add_copy(to);
+                if let Some(pass) = &mut check.pass {
+                    include(&mut pass.differing, [to]);
+                }
+            }
+            Step::Compare => {
+                check.compared = index;
+                outcome = Outcome::Reply(Reply::Integer(index.0.cast_signed()));
+            }
+            Step::Dismiss if !check.mismatch.suspects.is_empty() => {
+                check.mismatch = Mismatch::default();
+                check.abandon_pass();
+            }
+            Step::Trust(_) if check.mismatch.suspects.is_empty() => {
+                return Outcome::Refused(Refusal::NoMismatch);
+            }
+            Step::Trust(node) => {
+                if !membership.voters.contains(&node) || self.get(node).is_none_or(|member| member.leaving) {
+                    return Outcome::Refused(Refusal::NotAVoter);
+                }
+                check.mismatch.trust(node, self);
+                check.abandon_pass();
             }
             _ => return Outcome::Done,
         }
         state.put(system_key(CONSISTENCY, b""), Some(check.encode()));
-        Outcome::Done
+        self.consistency = check;
+        // A split would delete half of the keys from what may be the only correct copy.
+        if self.split.is_some() && self.mismatch().is_some() {
+            split::set(None, self, state);
+        }
+        outcome
     }
 }
 
 impl Consistency {
     pub(super) fn load(reader: &dyn Reader) -> Result<Consistency, StoreError> {
-        let Some(record) = reader.get(&[SYSTEM, CONSISTENCY])? else { return Ok(Consistency::default()) };
-        Consistency::decode(record).map_err(|error| corrupt("the consistency record", error))
+        match reader.get(&[SYSTEM, CONSISTENCY])?.map(Consistency::decode) {
+            // Version 1 was never released, and the next pass finds again whatever it held.
+            None | Some(Err(DecodeError::Version { found: 1, .. })) => Ok(Consistency::default()),
+            Some(decoded) => decoded.map_err(|error| corrupt("the consistency record", error)),
+        }
+    }
+
+    /// Whether the members need a view of the state at this entry, so that a batch must end there.
+    pub(super) fn needs_view_at(&self, index: Index) -> bool {
+        self.round.index == index || self.compared == index
     }
 
     /// Compares the digests of an open round. If no quorum has reported, the range is repeated.
-    fn end_round(&mut self, nodes: &[NodeId], membership: &ConfState) {
+    fn end_round(&mut self, members: &Members, membership: &ConfState) {
         self.round.is_open = false;
         let mut digests = std::mem::take(&mut self.round.digests);
-        digests.retain(|digest| nodes.contains(&digest.node));
+        digests.retain(|digest| members.get(digest.node).is_some());
         let has_reported = |node| digests.iter().any(|digest| digest.node == node);
-        if digests.is_empty() || !membership.is_quorum(has_reported) {
+        if !membership.is_quorum(has_reported) {
             return;
         }
-        let agrees = |node, with: &Digest| {
-            digests.iter().any(|own| own.node == node && own.hash == with.hash && own.next == with.next)
-        };
-        let majority = digests.iter().find(|digest| membership.is_quorum(|node| agrees(node, digest)));
-        let differs = |node| has_reported(node) && majority.is_none_or(|digest| !agrees(node, digest));
-        if nodes.iter().any(|node| differs(*node)) {
-            let suspects = select(nodes, |node| differs(node) || self.mismatch.suspects.contains(&node));
-            let is_uniform = digests.iter().all(|digest| digest.version == digests[0].version);
-            if let [only] = suspects[..]
-                && is_uniform
-                && digests.len() == nodes.len()
-            {
-                self.round.outlier = Some(only);
-            }
-            self.mismatch = Mismatch { index: self.round.index, suspects };
-        }
         let pass = self.pass.get_or_insert_default();
+        if pass.hashed_bytes == 0 {
+            pass.state_bytes = digests.iter().map(|digest| digest.state_bytes).max().unwrap_or(0);
+        }
+        pass.hashed_bytes = pass.hashed_bytes.saturating_add(self.round.bytes);
         pass.ended = self.round.began;
-        pass.absent = select(nodes, |node| !has_reported(node) || pass.absent.contains(&node));
-        pass.differing = select(nodes, |node| differs(node) || pass.differing.contains(&node));
-        self.round.from = majority.unwrap_or(&digests[0]).next.clone();
+        include(&mut pass.absent, members.iter().map(|(node, _)| node).filter(|node| !has_reported(*node)));
+        include(&mut pass.differing, self.mismatch.compare(self.round.index, &digests, membership));
+        for nodes in [&mut pass.absent, &mut pass.differing] {
+            nodes.retain(|node| members.get(*node).is_some());
+        }
+        // The shortest range ends where all members have been compared.
+        let ends = digests.into_iter().map(|digest| digest.next).filter(|next| !next.is_empty());
+        self.round.from = ends.min().unwrap_or_default();
         if self.round.from.is_empty() {
-            self.mismatch.suspects.retain(|node| pass.differing.contains(node) || pass.absent.contains(node));
+            self.mismatch.end_pass(pass, members, membership);
             self.last_pass = self.pass.take();
         }
     }
+
+    /// Discards the pass in progress, whose findings predate the operator's decision.
+    fn abandon_pass(&mut self) {
+        self.round = Round { index: self.round.index, began: self.round.began, ..Round::default() };
+        self.pass = None;
+    }
 }
 
-fn select(nodes: &[NodeId], is_chosen: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
-    nodes.iter().copied().filter(|node| is_chosen(*node)).collect()
+/// Adds nodes to a sorted set.
+fn include(set: &mut Vec<NodeId>, nodes: impl IntoIterator<Item = NodeId>) {
+    set.extend(nodes);
+    set.sort_unstable();
+    set.dedup();
 }

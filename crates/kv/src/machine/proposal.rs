@@ -343,9 +343,18 @@ pub enum Refusal {
     /// The feature level isn't the next one, or some member doesn't support it.
     #[error("the feature level can only be raised by one, and only if all members support it")]
     Level,
-    /// The feature level can't be raised during a [mismatch](crate::Members::mismatch).
+    /// Upgrades and splits are refused during a [mismatch](crate::Members::mismatch).
     #[error("the replicas have diverged")]
     Diverged,
+    /// A member can be trusted only during a mismatch.
+    #[error("there is no mismatch")]
+    NoMismatch,
+    /// The member to trust can't lead.
+    #[error("the server isn't a voter")]
+    NotAVoter,
+    /// The change needs a higher feature level.
+    #[error("the feature level is too low")]
+    NotUpgraded,
     /// The removal would leave no member to serve the shard.
     #[error("this is the last member")]
     LastMember,

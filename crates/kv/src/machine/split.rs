@@ -173,6 +173,9 @@ pub(super) fn step(
     state: &mut Overlay<'_>,
 ) -> Result<Outcome, StoreError> {
     if let SplitStep::Begin { at, servers } | SplitStep::Check { at, servers } = step {
+        if members.mismatch().is_some() {
+            return Ok(Outcome::Refused(Refusal::Diverged));
+        }
         if USERS.used_bytes(state)?.and(LIBRARIES.used_bytes(state)?).is_none() {
             return Ok(Outcome::Refused(Refusal::Split(SplitRefusal::LargeMetadata)));
         }

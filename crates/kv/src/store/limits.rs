@@ -127,7 +127,7 @@ settings! {
     /// expired key to `__keyevent@0__:expired`, and `KEA` enables most events.
     keyspace_events: u16 = "notify-keyspace-events", Events, 0, 0, EventFlags::MAX.0, 1;
     /// Bytes per second that each server reads to compare its data with the other servers, and
-    /// again to verify its files' checksums. 0 turns both checks off, and ignores a mismatch.
+    /// again to verify its files' checksums. 0 turns both checks off.
     check_rate: u64 = "consistency-check-rate", Bytes, 4 << 20, 0, 1 << 30, 2;
     // Each database also has the three settings below.
     databases: 0 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15

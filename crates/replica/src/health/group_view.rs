@@ -53,6 +53,19 @@ impl GroupView<'_> {
         self.is_majority(|voter| self.replicates(self.own, voter) && !self.stuck.contains(&voter))
     }
 
+    /// Whether the chosen voters could commit entries without the others.
+    pub(crate) fn has_quorum_among(&self, is_chosen: impl Fn(NodeId) -> bool) -> bool {
+        let keeps_up = |vitals: &Vitals| !vitals.state.is_stalled && vitals.stored >= self.old_commit;
+        let works = |node| is_chosen(node) && self.vitals(node).is_none_or(keeps_up);
+        let mut leaders = self.others.keys().copied().filter(|node| self.votes(*node) && works(*node));
+        leaders.any(|leader| self.is_majority(|voter| works(voter) && self.replicates(leader, voter)))
+    }
+
+    /// Whether a member could replicate to a quorum, which may include this member.
+    pub(crate) fn could_lead(&self, node: NodeId) -> bool {
+        self.membership.voters.contains(&node) && self.is_majority(|voter| self.replicates(node, voter))
+    }
+
     /// Returns how many voters could fail while leaving a fault-free, fully connected quorum. Full
     /// connectivity is required because only the longest log can win an election.
     pub(crate) fn failures_survived(&self, members: &[MemberHealth]) -> usize {

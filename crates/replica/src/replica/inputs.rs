@@ -123,6 +123,10 @@ impl Replica {
             // A member that is installing a snapshot must not campaign.
             MessageKind::TimeoutNow if self.is_installing_snapshot() || self.would_lead_too_early() => return,
             MessageKind::Snapshot if self.writes.is_installing() => return,
+            MessageKind::Snapshot => {
+                self.snapshot_sender = Some(message.from);
+                self.step_raft(message);
+            }
             // The disk is too far behind.
             MessageKind::Append if self.writes.disk().pending_bytes() > self.config.unwritten_bytes_max => {
                 return;
@@ -241,6 +245,7 @@ impl Replica {
             self.outputs.push(Output::Persist(persist));
         }
         self.requests.on_snapshot_installed(self.now);
+        self.report_copy();
     }
 
     pub(super) fn on_stop(&mut self) {
@@ -259,7 +264,8 @@ impl Replica {
     }
 
     /// Transfers leadership to the responsive voter with the longest log, preferring voters that
-    /// are storing entries, have disk space and are healthy. Outgoing voters aren't considered.
+    /// are storing entries, have disk space, aren't suspects and are healthy. Outgoing voters
+    /// aren't considered.
     pub(super) fn hand_over(&mut self) {
         let (raft, voters) = (&self.raft.raft, &self.membership.voters);
         let can_lead = |id: NodeId| {
@@ -270,7 +276,8 @@ impl Replica {
         let group_view = self.group_view();
         let rank = |id: u64, matched| {
             let (stores_entries, node) = (self.membership_changes.stores_entries(NodeId(id)), NodeId(id));
-            (stores_entries, self.disk_space.has_space(node), group_view.rank(node), matched, id)
+            let has_space = self.disk_space.has_space(node);
+            (stores_entries, has_space, self.credibility(node), group_view.rank(node), matched, id)
         };
         if let Some((to, _)) = voters.max_by_key(|(id, progress)| rank(**id, progress.matched)) {
             let to = *to;

@@ -156,6 +156,7 @@ impl Replica {
             self.membership_changes.checked_at = self.now;
             self.check_progress();
             self.leave_to_members_with_space();
+            self.leave_to_credible_voter();
         }
     }
 
@@ -182,6 +183,7 @@ impl Replica {
             self.requests.on_cut_ended();
         }
         self.sharding.on_members(&self.members, self.now);
+        self.review_suspicion();
         self.greet_child(&before);
         self.confirm_metadata(&before);
         // After a start, the last applied entry may be a `Cut`: see `Restored::replay_split`.
@@ -199,7 +201,7 @@ impl Replica {
 
     /// Returns true at most once in `TRANSFER_CHECKS` checks, because each attempt to hand
     /// leadership over interrupts writes.
-    fn may_transfer(&mut self) -> bool {
+    pub(super) fn may_transfer(&mut self) -> bool {
         let pause = TRANSFER_CHECKS * self.config.member_check_ticks;
         let last = &mut self.membership_changes.transferred_at;
         let is_due = last.is_none_or(|at| self.now - at >= pause);
@@ -255,7 +257,9 @@ impl Replica {
         match next_step(self.config.node, &self.membership, &self.members, &self.activity()) {
             None => {}
             Some(Step::Await(members)) => self.membership_changes.awaited = members,
-            Some(Step::HandOver) if self.may_transfer() => self.hand_over(),
+            Some(Step::HandOver) if !self.is_trusted(self.config.node) && self.may_transfer() => {
+                self.hand_over()
+            }
             Some(Step::HandOver) => {}
             Some(Step::Change(next)) => self.propose_membership(&next),
         }

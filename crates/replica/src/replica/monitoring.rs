@@ -82,6 +82,7 @@ impl Replica {
             .filter(|peer| !self.members.is_standby(*peer) && !self.members.is_standby(self.config.node));
         self.monitor.probe(&peers.collect(), self.positions(), &mut self.messages);
         self.probe_log();
+        self.review_suspicion();
         self.review_leadership();
     }
 
@@ -108,6 +109,10 @@ impl Replica {
         let verdict = match self.group_view().step_down_reason(|node| self.disk_space.has_space(node)) {
             // A snapshot would fill the link of the next leader, too, and would start over.
             Some((StepDownReason::Slow, _)) if sends_snapshot() => None,
+            // That voter would hand the leadership back.
+            Some((StepDownReason::Slow, to)) if self.credibility(to) < self.credibility(self.config.node) => {
+                None
+            }
             Some((StepDownReason::NoQuorum, _)) if planted(Mutant::StalledLeaderStays) => None,
             verdict => verdict,
         };

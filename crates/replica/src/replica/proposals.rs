@@ -45,8 +45,13 @@ impl Replica {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
             return;
         }
-        // A member that is cut off may find a leader before the request's deadline.
-        if let Some(outage @ (Outage::Removed | Outage::DiskFull)) = self.outage() {
+        let prevents = |outage: &Outage| match outage {
+            // The member may find a leader before the request's deadline.
+            Outage::CutOff => false,
+            Outage::Outvoted => uses_data(&request),
+            Outage::Removed | Outage::DiskFull => true,
+        };
+        if let Some(outage) = self.outage().filter(prevents) {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::OutOfService(outage))));
             return;
         }
@@ -256,5 +261,10 @@ impl Replica {
 /// probes without it.
 #[cold]
 fn uses_metadata(request: &Request) -> bool {
-    request.changes_metadata() || request.command().is_some_and(|command| *command != Command::barrier())
+    request.changes_metadata() || uses_data(request)
+}
+
+/// Whether the request is a command, other than one that only waits for this member to catch up.
+fn uses_data(request: &Request) -> bool {
+    request.command().is_some_and(|command| *command != Command::barrier())
 }

@@ -21,6 +21,7 @@ impl Replica {
         match () {
             () if self.is_removed() => Some(Outage::Removed),
             () if self.drops_entries() => Some(Outage::DiskFull),
+            () if self.outvoted_until.is_some_and(|until| self.now < until) => Some(Outage::Outvoted),
             () => self.cut_off_ticks().map(|_| Outage::CutOff),
         }
     }

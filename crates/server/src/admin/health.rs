@@ -5,7 +5,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use pontoon_connection::reply;
 use pontoon_kv::Reply;
-use pontoon_replica::{Answer, NotExecuted};
+use pontoon_replica::{Answer, NotExecuted, Outage};
 use tokio::time::timeout;
 
 use super::Page;
@@ -30,7 +30,13 @@ pub(super) fn livez(core: &CoreHandle) -> Page {
 
 /// Reports whether clients should use this server. The check is a linearizable read, which succeeds
 /// only if the leader has a quorum and this server has applied all committed entries.
-pub(super) async fn readyz(service: &Service) -> Page {
+///
+/// With the query `exclude=mismatch`, an outvoted server passes. Kubernetes needs that, because an
+/// unready pod would block the rollout of a fix.
+pub(super) async fn readyz(service: &Service, query: Option<&str>) -> Page {
+    if service.core.notices().borrow().outage == Some(Outage::Outvoted) && query != Some("exclude=mismatch") {
+        return unavailable(reply::outage(Outage::Outvoted));
+    }
     if service.core.status().is_draining {
         return unavailable("this server is stopping");
     }

@@ -304,8 +304,15 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
     let check = crate::diagnosis::status::consistency(&service.core);
     exposition.gauges(
         "pontoon_diverged_members",
-        "Members whose data differs from a quorum's. Absent while the consistency check is off.",
+        "Members that are suspects in a mismatch. Absent at feature level 1.",
         check.as_ref().map(|check| (Vec::new(), check.diverged.len())),
+    );
+    exposition.gauges(
+        "pontoon_consistency_on_schedule",
+        "1 unless the consistency check is overdue or turned off. Absent at feature level 1.",
+        check
+            .as_ref()
+            .map(|check| (Vec::new(), u64::from(check.schedule == pontoon_admin::Schedule::OnTime))),
     );
     exposition.gauges(
         "pontoon_consistency_pass_age_seconds",

@@ -180,7 +180,7 @@ async fn answer(
                 let service = pages.service.get().map(Arc::as_ref);
                 return Ok(console::respond(request, browser, service, &pages.console).await);
             }
-            let (status, text) = pages.page(request.method(), request.uri().path()).await;
+            let (status, text) = pages.page(request.method(), request.uri()).await;
             let mut response = Response::new(Full::new(Bytes::from(text)));
             *response.status_mut() = status;
             let text_format = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
@@ -202,18 +202,18 @@ impl Pages {
         Pages { core, service: OnceLock::new(), console: Console::default() }
     }
 
-    async fn page(&self, method: &Method, path: &str) -> Page {
+    async fn page(&self, method: &Method, uri: &hyper::Uri) -> Page {
         if !matches!(*method, Method::GET | Method::HEAD) {
             return (StatusCode::METHOD_NOT_ALLOWED, "use GET\n".to_string());
         }
         let service = self.service.get();
-        match (path, service) {
+        match (uri.path(), service) {
             ("/livez", _) => health::livez(&self.core),
             ("/metrics" | "/readyz" | "/clusterz", None) => {
                 (StatusCode::SERVICE_UNAVAILABLE, "the server is starting\n".to_string())
             }
             ("/metrics", Some(service)) => (StatusCode::OK, metrics::text(service)),
-            ("/readyz", Some(service)) => health::readyz(service).await,
+            ("/readyz", Some(service)) => health::readyz(service, uri.query()).await,
             ("/clusterz", Some(service)) => health::clusterz(service).await,
             _ => (StatusCode::NOT_FOUND, PATHS.to_string()),
         }

@@ -37,7 +37,7 @@ use crate::{
     diagnosis::{diagnostics::Diagnostics, sampler::ClientPort, slow, slow_log::SlowLog},
     net::log_throttle::LogThrottle,
     peer::Peers,
-    workers::{OnDemand, PinView},
+    workers::{ComparedView, OnDemand, PinView},
 };
 
 /// Default of `tracking-table-max-keys`, as in Redis.
@@ -49,6 +49,8 @@ pub struct Service {
     pub(crate) core: CoreHandle,
     /// Connections to other servers, used to reach other shards. Unset only in tests.
     pub(crate) peers: OnceLock<Arc<Peers>>,
+    /// The view for `PONTOON COMPARE`. Unset only in tests.
+    pub(crate) compared: OnceLock<Arc<ComparedView>>,
     /// Results of `DEBUG DIGEST`.
     pub(crate) digests: Arc<OnDemand<String>>,
     /// Databases that have keys, for `INFO keyspace`.
@@ -103,6 +105,7 @@ impl Service {
             members,
             core,
             peers: OnceLock::new(),
+            compared: OnceLock::new(),
             digests,
             pin_view,
             keyspaces,

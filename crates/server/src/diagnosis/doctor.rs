@@ -72,7 +72,7 @@ impl Case<'_> {
             None => leadership::no_leader(self),
         };
         found.extend(self.archive.into_iter().flat_map(ArchiveState::problems));
-        found.extend(divergence::problem(self));
+        found.extend(divergence::problems(self));
         found.extend(databases::problems(self));
         if let Some(latest) = self.frames.last() {
             found.extend(of_cluster(self, latest));

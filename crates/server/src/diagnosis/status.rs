@@ -1,8 +1,8 @@
 //! Describes this server and the members in the types of the admin API.
 
 use pontoon_admin::{
-    Consistency, CrossSlot, DatabaseStatus, Eviction, Member, MemberRole, Role, ServerStatus, Split,
-    SplitPhase, Upgrade,
+    Consistency, CrossSlot, DatabaseStatus, Eviction, Member, MemberRole, Role, Schedule, ServerStatus,
+    Split, SplitPhase, Upgrade,
 };
 use pontoon_kv::{ClusterMode, ConfState, Database, EvictionPolicy, FeatureLevel, MemberPurpose, NodeId};
 
@@ -112,16 +112,23 @@ pub(crate) fn databases(core: &CoreHandle) -> Vec<DatabaseStatus> {
         .collect()
 }
 
-/// The findings of the consistency check, or `None` if it isn't running.
+/// The findings of the consistency check, or `None` at feature level 1.
 pub(crate) fn consistency(core: &CoreHandle) -> Option<Consistency> {
     let (records, now) = (core.members(), core.read_context().now);
     let (pass, is_member) =
         (records.consistency.last_pass.as_ref(), |node: &NodeId| records.get(*node).is_some());
-    (records.limits.level >= FeatureLevel::SEARCH && records.limits.check_rate > 0).then(|| Consistency {
+    let mismatch = records.mismatch().unwrap_or_default();
+    (records.limits.level >= FeatureLevel::SEARCH).then(|| Consistency {
+        schedule: match records.limits.check_rate {
+            0 => Schedule::Off,
+            _ if core.status().replica.is_check_overdue => Schedule::Overdue,
+            _ => Schedule::OnTime,
+        },
         pass_age_s: pass.map(|pass| now.0.saturating_sub(pass.ended.0) / 1000),
         absent: ids(pass.iter().flat_map(|pass| &pass.absent).filter(|node| is_member(node))),
-        diverged: records.mismatch().map(|mismatch| ids(&mismatch.suspects)).unwrap_or_default(),
-        quarantined: records.consistency.quarantined.filter(is_member).map(|node| node.0),
+        diverged: ids(&mismatch.suspects),
+        trusted: mismatch.trusted().map(|node| node.0),
+        was_copied: mismatch.was_copied,
     })
 }
 

@@ -22,9 +22,9 @@ use crate::{
     peer::{self, Peers},
     settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
-        Applier, ApplyWatch, Checker, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout, Disks, Fatal,
-        LogFaults, LogReader, LogWriter, LongReadWorker, PinnedViews, Prefetcher, QueuedBytes, QuotaWatch,
-        ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots,
+        Applier, ApplyWatch, Checker, ComparedView, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout,
+        Disks, Fatal, LogFaults, LogReader, LogWriter, LongReadWorker, PinnedViews, Prefetcher, QueuedBytes,
+        QuotaWatch, ReadScheduler, ReadWorker, SpaceWatch, StagedSnapshots,
         threads::{Spawner, Threads},
     },
 };
@@ -42,6 +42,7 @@ pub(super) struct CoreBuilder {
     pub(super) events: Receiver<Event>,
     pub(super) handle: CoreHandle,
     pub(super) staged: Arc<StagedSnapshots>,
+    pub(super) compared: Arc<ComparedView>,
     pub(super) peers: Arc<Peers>,
     pub(super) fatal: Fatal,
     pub(super) data_directory: DirectoryWatch,
@@ -97,8 +98,8 @@ impl CoreBuilder {
         state: StateHandle,
     ) -> io::Result<Sender<Range<View>>> {
         let ((sender, ranges), fatal) = (bounded(1), self.fatal.clone());
-        let version = settings.build.version.to_string();
-        let checker = Checker { node: settings.node, version, ranges, state, core: self.handle.clone() };
+        let compared = self.compared.clone();
+        let checker = Checker { node: settings.node, compared, ranges, state, core: self.handle.clone() };
         spawner.spawn("pontoon-check", move || checker.run().unwrap_or_else(|error| fatal.report(error)))?;
         Ok(sender)
     }
@@ -130,6 +131,7 @@ impl CoreBuilder {
             group: GROUP,
             node: settings.node,
             ranges: self.start_checker(spawner, settings, state.clone())?,
+            compared: self.compared.clone(),
             state: state.clone(),
             queued_entries: queued_entries.clone(),
             queued_outcomes: queued_outcomes.clone(),

@@ -20,7 +20,7 @@ use pontoon_storage::{
 };
 
 use super::{
-    ApplyWatch, PinnedViews, Prefetcher, QUARANTINED, QueuedBytes, QuotaWatch, StagedSnapshots, Worker,
+    ApplyWatch, ComparedView, PinnedViews, Prefetcher, QueuedBytes, QuotaWatch, StagedSnapshots, Worker,
     apply_watch::LONG_WRITE_MIN,
 };
 use crate::{
@@ -57,6 +57,7 @@ pub(crate) struct Applier {
     pub(crate) node: NodeId,
     /// The queue of the [`Checker`](super::Checker).
     pub(crate) ranges: Sender<Range<View>>,
+    pub(crate) compared: Arc<ComparedView>,
     pub(crate) state: StateHandle,
     /// Counts the bytes of committed entries that aren't applied yet.
     pub(crate) queued_entries: Arc<QueuedBytes>,
@@ -114,7 +115,7 @@ impl Applier {
             self.pacer.wait(self.core.memory(), self.machine.limits());
             let members = self.machine.members().clone();
             let outcomes = self.apply_batch(left, own_session)?;
-            self.check_consistency(&members)?;
+            self.check_consistency(&members);
             self.machine.audits().iter().for_each(log_audit);
             for (name, database) in self.machine.cross_slot_writes() {
                 self.core.metrics().cross_slot.add(name, *database);
@@ -193,38 +194,33 @@ impl Applier {
         }
     }
 
-    /// Takes this server's part in the consistency check. Fails if the server is quarantined.
-    fn check_consistency(&self, before: &Arc<Members>) -> Result<(), StoreError> {
+    /// Takes this server's part in the consistency check.
+    fn check_consistency(&self, before: &Arc<Members>) {
         let members = self.machine.members();
         if Arc::ptr_eq(before, members) {
-            return Ok(());
+            return;
         }
         if let Some(range) = self.machine.range_to_hash() {
             // If the checker is still busy with earlier rounds, this server misses one.
             let _ = self.ranges.try_send(range);
         }
-        if let Some(mismatch) = members.mismatch()
-            && before.mismatch().is_none_or(|known| known.suspects != mismatch.suspects)
-        {
-            let suspects: Vec<u64> = mismatch.suspects.iter().map(|node| node.0).collect();
-            let entry = mismatch.index.0;
-            tracing::error!(
-                ?suspects,
-                entry,
-                "the replicas have diverged: see docs/operations/divergence.md"
-            );
+        let entry = self.machine.applied().index;
+        if members.consistency.compared == entry {
+            self.compared.pin(entry, self.machine.view());
         }
-        if members.consistency.quarantined != Some(self.node) {
-            return Ok(());
+        let [known, suspects]: [Vec<u64>; 2] = [before, members].map(|members| {
+            members.mismatch().unwrap_or_default().suspects.iter().map(|node| node.0).collect()
+        });
+        if known == suspects {
+            return;
         }
-        // A restart finds the verdict in the state. If the flush hangs, it finds it in the log.
-        self.core.blocking_submit(Input::Stop);
+        // A restarted suspect must know that before it has replayed its log.
         self.state.request_flush();
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while self.state.durable() < self.machine.applied().index && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(10));
+        if suspects.is_empty() {
+            tracing::info!(entry = entry.0, "the mismatch has ended");
+        } else {
+            tracing::error!(?suspects, entry = entry.0, "the replicas have diverged: run `pontoon mismatch`");
         }
-        Err(StoreError::Failed(QUARANTINED.into()))
     }
 
     /// Sends the member records to the core if they have changed since `before`. Call this before
@@ -264,6 +260,9 @@ impl Applier {
     fn pin(&mut self, to: NodeId) -> Result<(), StoreError> {
         let snapshot = self.state.disk().run(|| SnapshotWriter::new(self.machine.view(), self.group))?;
         let meta = meta_of(snapshot.header());
+        if self.machine.members().is_suspect(self.node) {
+            tracing::warn!(to = to.0, "sending a snapshot of suspect data, because only suspects can lead");
+        }
         self.pinned.pin(to, snapshot);
         self.core.blocking_submit(Input::SnapshotBuilt { to, meta });
         Ok(())
@@ -278,7 +277,7 @@ impl Applier {
         let store = self.state.disk().run(|| self.machine.store_mut().install(staged))?;
         let members = self.machine.members().clone();
         self.machine.replace(store)?;
-        self.check_consistency(&members)?;
+        self.check_consistency(&members);
         self.core.publish_read_context(self.machine.read_context());
         self.core.publish_users(self.machine.users());
         self.report_members(&members);

@@ -1,13 +1,17 @@
 //! The thread that hashes key ranges for the [consistency check](pontoon_kv::consistency), and
 //! verifies the state's files in between.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use pontoon_kv::{Change, NodeId, StoreError, consistency::Range};
 use pontoon_replica::Input;
 use pontoon_storage::state::{StateHandle, View};
 
+use super::ComparedView;
 use crate::core::CoreHandle;
 
 const SCRUB_INTERVAL: Duration = Duration::from_secs(1);
@@ -17,7 +21,7 @@ const SCRUB_BYTES_MIN: u64 = 480 << 20;
 
 pub(crate) struct Checker {
     pub(crate) node: NodeId,
-    pub(crate) version: String,
+    pub(crate) compared: Arc<ComparedView>,
     /// Disconnected when the apply thread ends.
     pub(crate) ranges: Receiver<Range<View>>,
     pub(crate) state: StateHandle,
@@ -30,9 +34,10 @@ impl Checker {
         let (mut scrub, mut scrubbed_bytes) = (self.state.scrub(), 0);
         let mut deadline = Instant::now() + SCRUB_INTERVAL;
         loop {
+            self.compared.release_if_idle();
             match self.ranges.recv_deadline(deadline) {
                 Ok(range) => {
-                    let report = range.report(self.node, &self.version)?;
+                    let report = range.report(self.node)?;
                     self.core.blocking_submit(Input::Propose(Change::Check(report)));
                 }
                 Err(RecvTimeoutError::Timeout) => {
@@ -50,7 +55,3 @@ impl Checker {
         }
     }
 }
-
-/// The reason why a diverged server stops, and refuses to start again.
-pub(crate) const QUARANTINED: &str = "this server's data has diverged from the other servers' data. Keep its \
-     files for a bug report, and replace the server: see docs/operations/divergence.md";

@@ -24,6 +24,7 @@ mod apply_thread;
 mod apply_watch;
 mod backups;
 mod checker;
+mod compared_view;
 mod core_loop;
 mod counted_source;
 mod disk_probe;
@@ -45,7 +46,8 @@ pub(crate) use self::{
     apply_thread::{Applier, ApplyJob},
     apply_watch::ApplyWatch,
     backups::pin_for_backups,
-    checker::{Checker, QUARANTINED},
+    checker::Checker,
+    compared_view::ComparedView,
     core_loop::{Core, DiskThreads},
     disk_probe::{DiskDelay, DiskProbe},
     disk_space::SpaceWatch,

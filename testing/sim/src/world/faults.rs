@@ -355,7 +355,7 @@ impl World {
         self.end_after(lasting, Temporary::Cut(links));
     }
 
-    fn set_disk_space(&mut self, server: Server, space: DiskSpace) {
+    pub fn set_disk_space(&mut self, server: Server, space: DiskSpace) {
         self.nodes[server].disk_space = space;
         self.input(server, Input::DiskSpace(space));
     }

@@ -90,7 +90,10 @@ impl World {
                 }
                 ProcessEvent::Write
             }
-            Output::Apply(entries) => return self.add_job(server, Job::Apply(entries)),
+            Output::Apply(mut entries) => {
+                self.misread(server, &mut entries);
+                return self.add_job(server, Job::Apply(entries));
+            }
             Output::InstallSnapshot(meta) => return self.add_job(server, Job::Install(meta)),
             Output::Read(reads) => return self.read(server, delay, reads),
             Output::Answer(answers) => return self.answer(server, answers),
@@ -256,18 +259,20 @@ impl World {
         }
     }
 
-    /// Hashes a key range if a round has begun. No run plants a difference that only the servers
-    /// can see, so any mismatch is a bug or a false alarm.
+    /// Hashes a key range if a round has begun. Unless a run has planted a difference, any
+    /// mismatch is a bug or a false alarm.
     fn check_consistency(&mut self, server: Server) {
         if !self.is_up(server) {
             return;
         }
         let machine = &self.nodes[server].running().machine;
-        if let Some(mismatch) = machine.members().mismatch() {
+        if let Some(mismatch) = machine.members().mismatch()
+            && self.faulty.is_empty()
+        {
             return self.record(Err(Violation::new("replicas have equal digests", format!("{mismatch:?}"))));
         }
         let Some(range) = machine.range_to_hash() else { return };
-        let report = match range.report(self.node_id(server), "") {
+        let report = match range.report(self.node_id(server)) {
             Ok(report) => Input::Propose(Change::Check(report)),
             Err(error) => return self.fail_stop(server, &error.to_string()),
         };

@@ -132,6 +132,7 @@ const OF_SERVER: Table = &[
     (Direct, &[
         "debug|digest", "monitor", "pontoon|archived", "pontoon|backup", "pontoon|forget-archive", "pontoon|log",
         "pontoon|meet", "pontoon|remove", "pontoon|reset-clock", "pontoon|split", "pontoon|transfer",
+        "pontoon|compare", "pontoon|dismiss", "pontoon|trust",
         "pontoon|pin", "pontoon|upgrade", "session|open", "shutdown",
     ]),
     (AnyShard, &[

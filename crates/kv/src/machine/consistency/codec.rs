@@ -1,6 +1,6 @@
 //! Encodes the steps and the record of the consistency check, as described in `docs/formats.md`.
 
-use super::{Consistency, Digest, Mismatch, Pass, Round, Step};
+use super::{Consistency, Digest, Mismatch, Pass, Reference, Round, Step};
 use crate::{
     ClusterTime, DecodeError, Index, NodeId,
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
@@ -11,40 +11,60 @@ impl Encoding for Step {
     const VERSION: u8 = 1;
 
     fn write(&self, out: &mut Vec<u8>) {
-        let (tag, round) = match *self {
-            Step::Begin { after, .. } => (1, after),
-            Step::Report(round, _) => (2, round),
-            Step::End(round) => (3, round),
-            Step::Quarantine(round) => (4, round),
+        let (tag, number) = match *self {
+            Step::End(round) => (3, round.0),
+            Step::Begin { after, .. } => (5, after.0),
+            Step::Report(round, _) => (6, round.0),
+            Step::Copy { from, .. } => (7, from.0),
+            Step::Compare => (8, 0),
+            Step::Dismiss => (9, 0),
+            Step::Trust(node) => (10, node.0),
         };
         out.push(tag);
-        put_varint(out, round.0);
+        put_varint(out, number);
         match self {
             Step::Begin { bytes, .. } => put_varint(out, *bytes),
             Step::Report(_, digest) => put_digest(out, digest),
-            Step::End(_) | Step::Quarantine(_) => {}
+            Step::Copy { to, .. } => put_varint(out, to.0),
+            Step::End(_) | Step::Compare | Step::Dismiss | Step::Trust(_) => {}
         }
     }
 
     fn read(from: &mut Decoder) -> Result<Step, DecodeError> {
-        Ok(match (from.byte()?, Index(from.varint()?)) {
-            (1, after) => Step::Begin { after, bytes: from.varint()? },
-            (2, round) => Step::Report(round, read_digest(from)?.into()),
-            (3, round) => Step::End(round),
-            (4, round) => Step::Quarantine(round),
+        Ok(match (from.byte()?, from.varint()?) {
+            (tag @ (1 | 2 | 4), _) => skip_unreleased_step(tag, from)?,
+            (3, round) => Step::End(Index(round)),
+            (5, after) => Step::Begin { after: Index(after), bytes: from.varint()? },
+            (6, round) => Step::Report(Index(round), read_digest(from)?.into()),
+            (7, sender) => Step::Copy { from: NodeId(sender), to: NodeId(from.varint()?) },
+            (8, 0) => Step::Compare,
+            (9, 0) => Step::Dismiss,
+            (10, node) => Step::Trust(NodeId(node)),
             (tag, _) => return Err(DecodeError::Tag { what: Step::NAME, tag }),
         })
     }
 }
 
+/// Reads a step that belongs to version 1 of the record, and returns one that has no effect.
+fn skip_unreleased_step(tag: u8, from: &mut Decoder) -> Result<Step, DecodeError> {
+    if tag != 4 {
+        from.varint()?;
+    }
+    if tag == 2 {
+        from.bytes()?;
+        from.array::<16>()?;
+        from.bytes()?;
+    }
+    Ok(Step::End(Index(0)))
+}
+
 impl Encoding for Consistency {
     const NAME: &'static str = "consistency record";
-    const VERSION: u8 = 1;
+    const VERSION: u8 = 2;
 
     fn write(&self, out: &mut Vec<u8>) {
-        let Consistency { round, pass, last_pass, quarantined, mismatch } = self;
-        let [quarantined, outlier] = [*quarantined, round.outlier].map(|node| node.map_or(0, |node| node.0));
-        for number in [quarantined, outlier, round.index.0, round.began.0, round.bytes] {
+        let Consistency { round, pass, last_pass, compared, mismatch } = self;
+        for number in [compared.0, round.index.0, round.began.0, round.bytes] {
             put_varint(out, number);
         }
         out.push(round.is_open.into());
@@ -52,23 +72,31 @@ impl Encoding for Consistency {
         put_list(out, &round.digests, put_digest);
         for pass in [pass, last_pass] {
             out.push(pass.is_some().into());
-            if let Some(Pass { began, ended, absent, differing }) = pass {
-                put_varint(out, began.0);
-                put_varint(out, ended.0);
+            if let Some(Pass { began, ended, state_bytes, hashed_bytes, absent, differing }) = pass {
+                for number in [began.0, ended.0, *state_bytes, *hashed_bytes] {
+                    put_varint(out, number);
+                }
                 put_nodes(out, absent);
                 put_nodes(out, differing);
             }
         }
         put_varint(out, mismatch.index.0);
         put_nodes(out, &mismatch.suspects);
+        out.push(mismatch.was_copied.into());
+        match mismatch.reference {
+            Reference::Quorum => out.push(0),
+            Reference::Undecided => out.push(1),
+            Reference::Trusted(node) => {
+                out.push(2);
+                put_varint(out, node.0);
+            }
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<Consistency, DecodeError> {
-        let node = |id| (id > 0).then_some(NodeId(id));
         Ok(Consistency {
-            quarantined: node(from.varint()?),
+            compared: Index(from.varint()?),
             round: Round {
-                outlier: node(from.varint()?),
                 index: Index(from.varint()?),
                 began: ClusterTime(from.varint()?),
                 bytes: from.varint()?,
@@ -78,14 +106,24 @@ impl Encoding for Consistency {
             },
             pass: read_pass(from)?,
             last_pass: read_pass(from)?,
-            mismatch: Mismatch { index: Index(from.varint()?), suspects: read_nodes(from)? },
+            mismatch: Mismatch {
+                index: Index(from.varint()?),
+                suspects: read_nodes(from)?,
+                was_copied: from.bool("was copied")?,
+                reference: match from.byte()? {
+                    0 => Reference::Quorum,
+                    1 => Reference::Undecided,
+                    2 => Reference::Trusted(NodeId(from.varint()?)),
+                    tag => return Err(DecodeError::Tag { what: "reference of a mismatch", tag }),
+                },
+            },
         })
     }
 }
 
 fn put_digest(out: &mut Vec<u8>, digest: &Digest) {
     put_varint(out, digest.node.0);
-    put_bytes(out, &digest.version);
+    put_varint(out, digest.state_bytes);
     out.extend(digest.hash.to_le_bytes());
     put_bytes(out, &digest.next);
 }
@@ -94,7 +132,7 @@ fn read_digest(from: &mut Decoder) -> Result<Digest, DecodeError> {
     // The state keeps a digest, and slices would keep its whole log entry in memory.
     Ok(Digest {
         node: NodeId(from.varint()?),
-        version: from.bytes()?.to_vec().into(),
+        state_bytes: from.varint()?,
         hash: u128::from_le_bytes(from.array()?),
         next: from.bytes()?.to_vec().into(),
     })
@@ -105,7 +143,14 @@ fn read_pass(from: &mut Decoder) -> Result<Option<Pass>, DecodeError> {
         return Ok(None);
     }
     let (began, ended) = (ClusterTime(from.varint()?), ClusterTime(from.varint()?));
-    Ok(Some(Pass { began, ended, absent: read_nodes(from)?, differing: read_nodes(from)? }))
+    Ok(Some(Pass {
+        began,
+        ended,
+        state_bytes: from.varint()?,
+        hashed_bytes: from.varint()?,
+        absent: read_nodes(from)?,
+        differing: read_nodes(from)?,
+    }))
 }
 
 fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {

@@ -6,6 +6,7 @@
 use crate::{
     CallId, Change, DecodeError, NodeId, Reader, SplitStep, StoreError,
     codec::{Decoder, Encoding, put_list, put_varint},
+    consistency::Step,
     data::overlay::Overlay,
     store::layout::{LATEST_CALLS, SYSTEM, corrupt, system_key},
 };
@@ -48,6 +49,7 @@ fn can_undo_others(change: &Change) -> bool {
         | Change::Users { .. }
         | Change::Pin { .. }
         | Change::Split(SplitStep::Begin { .. })
+        | Change::Check(Step::Compare | Step::Dismiss | Step::Trust(_))
         | Change::ForgetArchive
         | Change::ResetClock => true,
         // These name an id, a version or a phase that never comes back.

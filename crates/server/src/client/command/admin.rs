@@ -15,6 +15,7 @@ use super::{
     Action, Reject,
     connection::database,
     dispatch::{change, later, report},
+    mismatch,
     table::{Handler, ServerCommand, command, container, help},
     words::{bulk, integer},
 };
@@ -37,9 +38,9 @@ pub(crate) const STATUS: Spec = Spec::of_server("pontoon|status", 2, SHOWS);
 pub(crate) const MEET: Spec = Spec::of_server("pontoon|meet", -3, OPERATES);
 
 pub(super) const COMMANDS: &[ServerCommand] = &[container("pontoon", PONTOON).summary(
-    "Administers the cluster: PONTOON ARCHIVED | BACKUP | DOCTOR | FORGET-ARCHIVE | HEALTH | ID | LOG | \
-     MEET | MEMBERS | PIN | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | STATUS | TRANSFER | \
-     UPGRADE",
+    "Administers the cluster: PONTOON ARCHIVED | BACKUP | COMPARE | DISMISS | DOCTOR | FORGET-ARCHIVE | \
+     HEALTH | ID | LOG | MEET | MEMBERS | PIN | READY | REMOVE | RESET-CLOCK | SHARDS | SLOW | SPLIT | \
+     STATUS | TRANSFER | TRUST | UPGRADE",
 )];
 
 const PONTOON: &[ServerCommand] = &[
@@ -50,6 +51,12 @@ const PONTOON: &[ServerCommand] = &[
         .takes("[STALE]")
         .audited()
         .summary("Sends a backup of all data and closes the connection: use pontoon backup"),
+    command("pontoon|compare", -2, OPERATES, Handler::Action(mismatch::compare))
+        .takes("[<entry> LIST|SHOW <store key>]")
+        .summary("Starts a comparison of the servers' data, or reads from it: use pontoon mismatch"),
+    command("pontoon|dismiss", 2, OPERATES.and(WRITE), Handler::Action(mismatch::dismiss))
+        .audited()
+        .summary("Ends a mismatch without changing any data: use pontoon mismatch"),
     command("pontoon|doctor", 2, SHOWS, Handler::Action(doctor))
         .summary("Returns the problems of the last 15 minutes as JSON: use pontoon doctor"),
     command("pontoon|forget-archive", 2, OPERATES.and(WRITE), Handler::Action(forget_archive))
@@ -97,6 +104,10 @@ const PONTOON: &[ServerCommand] = &[
         .takes("[id]")
         .audited()
         .summary("Hands leadership over to another server"),
+    command("pontoon|trust", 3, OPERATES.and(WRITE), Handler::Action(mismatch::trust))
+        .takes("<id>")
+        .audited()
+        .summary("Declares one server's data correct during a mismatch: use pontoon mismatch"),
     command("pontoon|upgrade", 2, OPERATES.and(WRITE), Handler::Action(upgrade))
         .audited()
         .summary("Enables the commands and formats of a new version, once all servers have it"),

@@ -22,6 +22,7 @@ mod diagnosis;
 mod dispatch;
 mod info;
 mod metadata;
+mod mismatch;
 mod modules;
 mod monitor;
 mod proxy;

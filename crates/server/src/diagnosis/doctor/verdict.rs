@@ -90,11 +90,6 @@ fn fault(case: &Case, server: u64, fault: Fault) -> Problem {
         Fault::LongWrite | Fault::StateStalled if let Some(runaway) = limits::runaway_write(case, server) => {
             runaway
         }
-        Fault::Silent if case.consistency.is_some_and(|check| check.quarantined == Some(server)) => problem(
-            Cause::Silent,
-            "was stopped because its data has diverged: replace it",
-            &case.log_command(server),
-        ),
         Fault::Silent => {
             let text = "is unreachable from all other servers: start it, check its network, or replace it";
             problem(Cause::Silent, text, case.platform(server).status_command())

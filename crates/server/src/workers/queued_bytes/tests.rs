@@ -86,6 +86,7 @@ async fn the_apply_thread_waits_until_the_core_takes_outcomes() {
     // The applier subtracts the entries that it has applied.
     queued_entries.add(1 << 20);
     let mut applier = Applier {
+        compared: Arc::default(),
         node: pontoon_kv::NodeId(1),
         ranges: crossbeam_channel::bounded(1).0,
         state: store.handle(),
