@@ -1,10 +1,8 @@
-//! Servers find diverged data and corrupt files in the background.
-
-use std::{fs, os::unix::fs::FileExt};
+//! Servers find diverged data in the background.
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, binary_with_changed_error, http_get, noise, tables};
+use crate::support::{Cluster, binary_with_changed_error, http_get};
 
 const FAST: [&str; 2] = ["--consistency-check-rate", "1GiB"];
 
@@ -72,23 +70,4 @@ fn without_a_majority_the_operator_decides() {
     let lines = ["key \"4\"", "server 1: missing", "server 2: missing", "4 keys differ"];
     cluster.run(&["mismatch"]).expect(1, &lines);
     cluster.skip_final_comparison("the differences remain");
-}
-
-#[test]
-fn a_flipped_bit_stops_a_server_although_no_request_reads_it() {
-    let mut cluster = Cluster::start(1, &FAST);
-    let mut client = cluster.connect(cluster.await_leader());
-    assert_eq!(client.call(&["SET", "key", &noise(1000)]), Reply::Ok);
-    client.ask("DEBUG DIGEST");
-    cluster.wait_until("a flush", || !tables(&cluster.data(1)).is_empty());
-    cluster.terminate(1);
-    cluster.restart(1);
-    cluster.await_leader();
-    // Only opening the table would read its last byte.
-    let table = tables(&cluster.data(1)).remove(0);
-    let bytes = fs::read(&table).unwrap();
-    let file = fs::File::options().write(true).open(&table).unwrap();
-    file.write_all_at(&[bytes[bytes.len() - 1] ^ 1], bytes.len() as u64 - 1).unwrap();
-    assert!(!cluster.await_end(1).success());
-    cluster.await_log(1, "does not match its checksum");
 }

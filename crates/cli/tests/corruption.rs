@@ -6,6 +6,7 @@
 
 use std::{
     fs,
+    os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
@@ -13,7 +14,9 @@ use pontoon_clerk::Clerk;
 use pontoon_resp::Reply;
 use tokio::task::block_in_place;
 
-use crate::support::{Cluster, Connection, bulk, eventually, files, generation, tables, tokens, wait_until};
+use crate::support::{
+    Cluster, Connection, bulk, eventually, files, generation, noise, run, tables, tokens, wait_until,
+};
 
 /// Starts a cluster, flushes tables to its disks, and stops a follower.
 async fn cluster_with_a_follower_down() -> (Cluster, Clerk, usize) {
@@ -53,9 +56,8 @@ fn value(n: usize) -> String {
 }
 
 fn flip(file: &Path, offset: usize) {
-    let mut bytes = fs::read(file).unwrap();
-    bytes[offset] ^= 0x10;
-    fs::write(file, bytes).unwrap();
+    let byte = fs::read(file).unwrap()[offset] ^ 0x10;
+    fs::File::options().write(true).open(file).unwrap().write_all_at(&[byte], offset as u64).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -134,4 +136,36 @@ async fn corruption_at_the_end_of_the_log_stops_the_server() {
     // an entry that the server has acknowledged and no longer has.
     block_in_place(|| cluster.await_panic(down, "is out of range"));
     clerk.put("meanwhile", "1").await.expect("the other servers continue");
+}
+
+#[test]
+fn corruption_that_no_request_reads_keeps_a_server_stopped() {
+    let mut cluster = Cluster::start(1, &["--consistency-check-rate", "1GiB"]);
+    let mut client = cluster.connect(cluster.await_leader());
+    assert_eq!(client.call(&["SET", "key", &noise(1000)]), Reply::Ok);
+    client.ask("DEBUG DIGEST");
+    let data = cluster.data(1);
+    cluster.wait_until("a flush", || !tables(&data).is_empty());
+    cluster.terminate(1);
+    cluster.restart(1);
+    cluster.await_leader();
+    let table = tables(&data).remove(0);
+    let last = fs::read(&table).unwrap().len() - 1;
+    flip(&table, last);
+    assert!(!cluster.await_end(1).success());
+    cluster.restart(1);
+    assert_eq!(cluster.await_end(1).code(), Some(1), "another restart can't help");
+    let (directory, sentence) = (data.to_str().unwrap(), format!("at {} is corrupt", table.display()));
+    cluster.await_log(1, &sentence);
+    run(&["verify", directory]).expect(1, &[&sentence]);
+    flip(&table, 100);
+    run(&["recover", directory, "--accept-loss"]).expect(1, &[&sentence]);
+    flip(&table, 100);
+
+    cluster.set_flags(&["--no-file-check"]);
+    cluster.restart(1);
+    let mut client = cluster.connect(cluster.await_leader());
+    // The background check would reach the file after a second.
+    client.ask("BLPOP nothing 2");
+    assert_eq!(client.ask("EXISTS key"), Reply::Integer(1));
 }

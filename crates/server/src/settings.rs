@@ -150,6 +150,8 @@ pub struct Settings {
     pub drain_time: Duration,
     /// Whether clients that ask for it are sent to another server before this one stops.
     pub moves_clients: bool,
+    /// Whether to verify the state's files in the background, and at startup after corruption.
+    pub checks_files: bool,
     /// Free space below which a disk is nearly full, in bytes. `None`: eight times the log's limit.
     pub disk_reserve_bytes: Option<u64>,
     /// This binary's version and supported feature levels, as announced to other members.
@@ -209,6 +211,7 @@ impl Settings {
             disk_timeout: Duration::from_secs(60),
             drain_time: Duration::ZERO,
             moves_clients: true,
+            checks_files: true,
             disk_reserve_bytes: None,
             build: Build::default(),
             fault_hang_file: None,

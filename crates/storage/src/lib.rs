@@ -46,7 +46,7 @@ pub use stopped::StoppedServer;
 
 /// Recovery advice appended to every error message about corruption.
 pub const AFTER_CORRUPTION: &str = "Recover the exact files from this disk (never an older copy), or \
-     leave this server stopped and continue with the others: see docs/operations/corrupt-files.md";
+     rebuild this server from another server or a backup: see docs/operations/corrupt-files.md";
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let message =

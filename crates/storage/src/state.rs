@@ -29,6 +29,7 @@ mod signals;
 mod stage;
 mod stall_watch;
 mod stopped;
+pub(crate) mod table_file;
 mod trees;
 mod vectors;
 mod workers;

@@ -23,7 +23,7 @@ use crate::{
     directory::{self, InPlace},
     disk,
     log::{self, ReadError},
-    state::{self, view_stopped},
+    state::{self, table_file, view_stopped},
 };
 
 /// Room for the newest log files, which take about 32 MiB, and for the state's manifests.
@@ -46,6 +46,7 @@ pub struct StoppedServer {
     pub applied: Applied,
     /// The size of the state's files.
     state_bytes: u64,
+    tables: Vec<PathBuf>,
     _scratch: TempDir,
     _lock: Option<File>,
 }
@@ -141,9 +142,9 @@ impl StoppedServer {
         // Uses small files, because the log preallocates one that is never used here.
         let log = Log::open(&log_copy, LogOptions::for_trim_bytes(Some(0)))?.restore(group)?;
         let view = view_stopped(&directory::state_path(path, group), group, &scratch.path().join("state"))?;
-        let state: Box<dyn Reader> = match view {
-            Some(view) => Box::new(view),
-            None => Box::new(MemStore::new()),
+        let (state, tables): (Box<dyn Reader>, _) = match view {
+            Some((view, tables)) => (Box::new(view), tables),
+            None => (Box::new(MemStore::new()), Vec::new()),
         };
         let found = Applied::load(&*state)?;
         let has_state = found.is_some();
@@ -165,6 +166,7 @@ impl StoppedServer {
             has_state,
             applied,
             state_bytes,
+            tables,
             _lock: lock,
             _scratch: scratch,
         })
@@ -215,13 +217,14 @@ impl StoppedServer {
         Ok(pontoon_kv::members_after(&*self.state, &self.applied, self.unapplied())?)
     }
 
-    /// Verifies the whole state. Returns its hash, as reported by `DEBUG DIGEST`, and any
-    /// corruption found.
+    /// Verifies the state's files and records. Returns its hash, as reported by `DEBUG DIGEST`, and
+    /// any corruption found.
     ///
     /// # Errors
     ///
     /// Fails if the state is unreadable or cluster-wide records are corrupt.
     pub fn verify(&self) -> Result<(u128, Findings), Error> {
+        self.tables.iter().try_for_each(|table| table_file::verify(table))?;
         let hash = pontoon_kv::state_hash(&*self.state)?;
         Ok((hash, pontoon_kv::find_corruption(&*self.state)?))
     }

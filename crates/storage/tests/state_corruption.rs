@@ -10,7 +10,7 @@ use pontoon_storage::{
 };
 
 use crate::common::{
-    Directory, GROUP, Model, Rng, copy, files, flip, ignore_notices, random_batch,
+    Directory, GROUP, Model, Rng, contents, copy, files, flip, ignore_notices, random_batch,
     state::{flush, open, open_with_notices, put, small, write},
 };
 
@@ -64,6 +64,13 @@ fn corrupt_records_are_never_served() {
                 true
             });
             assert!(scanned.is_err() || served == model, "{name:?}, byte {offset}: corrupt data was served");
+            if let Err(error) = scanned {
+                assert!(corrupt.join("gen-1/CORRUPT").exists(), "{name:?}, byte {offset}: {error}");
+                // A compaction may have replaced the table, without reading its corrupt index.
+                if store.handle().scrub().verify_marked().is_ok() {
+                    assert!(contents(&store) == model, "{name:?}, byte {offset}");
+                }
+            }
         }
     }
     assert!(refused > 100, "only {refused} corruptions were detected at startup");

@@ -132,6 +132,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         disk_timeout: span("--disk-timeout", raw.disk_timeout, defaults.disk_timeout, 3_000..=3_600_000)?,
         drain_time: span("--drain-time", raw.drain_time, defaults.drain_time, 0..=600_000)?,
         moves_clients: !raw.no_moving,
+        checks_files: !raw.no_file_check,
         disk_reserve_bytes: raw.disk_reserve_bytes.map(|size| size.0),
         fault_fsync_delay: Duration::from_millis(number(
             "--fault-fsync-delay-ms",

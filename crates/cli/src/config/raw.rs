@@ -197,6 +197,8 @@ settings! {
         election_ticks: Option<u64> { value_name = "TICKS" } = DEFAULTS.election_ticks;
         /// Stop the server if a disk makes no progress for this long.
         disk_timeout: Option<HumanDuration> { value_name = "TIME" } = HumanDuration(DEFAULTS.disk_timeout);
+        /// Don't verify files in the background or at startup. Reads still verify checksums.
+        no_file_check: bool;
         /// How long to fail health checks before shutting down, so that load balancers can move
         /// clients to other servers.
         drain_time: Option<HumanDuration> { value_name = "TIME" } = HumanDuration(DEFAULTS.drain_time);

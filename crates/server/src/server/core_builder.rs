@@ -99,7 +99,14 @@ impl CoreBuilder {
     ) -> io::Result<Sender<Range<View>>> {
         let ((sender, ranges), fatal) = (bounded(1), self.fatal.clone());
         let compared = self.compared.clone();
-        let checker = Checker { node: settings.node, compared, ranges, state, core: self.handle.clone() };
+        let checker = Checker {
+            node: settings.node,
+            compared,
+            ranges,
+            state,
+            checks_files: settings.checks_files,
+            core: self.handle.clone(),
+        };
         spawner.spawn("pontoon-check", move || checker.run().unwrap_or_else(|error| fatal.report(error)))?;
         Ok(sender)
     }

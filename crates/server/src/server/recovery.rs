@@ -41,6 +41,11 @@ impl Recovered {
             .map_err(StartError::new)?;
         let state =
             StateStore::open(&directory.state(group), group, options, notify).map_err(StartError::new)?;
+        if settings.checks_files {
+            state.handle().scrub().verify_marked().map_err(StartError::new)?;
+        } else {
+            tracing::warn!("--no-file-check is set, so corruption goes unnoticed until it's read");
+        }
         let initial_members = &settings.cluster.initial_members;
         let initial = match initial_members.contains_key(&settings.node) {
             true => Applied::initial(initial_members.keys().copied()),

@@ -25,6 +25,7 @@ pub(crate) struct Checker {
     /// Disconnected when the apply thread ends.
     pub(crate) ranges: Receiver<Range<View>>,
     pub(crate) state: StateHandle,
+    pub(crate) checks_files: bool,
     pub(crate) core: CoreHandle,
 }
 
@@ -46,7 +47,9 @@ impl Checker {
                         scrubbed_bytes = 0;
                     }
                     let bytes = self.core.limits().check_rate * SCRUB_INTERVAL.as_secs();
-                    scrub.advance(bytes as usize)?;
+                    if self.checks_files {
+                        scrub.advance(bytes as usize)?;
+                    }
                     scrubbed_bytes += bytes;
                     deadline = Instant::now() + SCRUB_INTERVAL;
                 }

@@ -45,6 +45,7 @@ use super::{
     keys::{self, POSITION_KEY, is_key},
     memtable::Memtables,
     records::Records,
+    scrub::{self, Scrub},
     signals::{Pending, Signals},
     trees::{self, BLOB_DIRECTORY},
     vectors::Vectors,
@@ -78,6 +79,8 @@ fn read_seqno(index: Index) -> SeqNo {
 /// Lock order: `maintenance`, `sizes`, `memtables`, then `records` or `throttle`.
 pub(super) struct Generation {
     path: PathBuf,
+    /// A stopped server's real directory, if `path` is a temporary copy of it.
+    pub(super) original: Option<PathBuf>,
     group: GroupId,
     memtable_bytes: u64,
     table_bytes: u64,
@@ -126,6 +129,7 @@ impl Generation {
         }
         let generation = Generation {
             path,
+            original: None,
             group,
             memtable_bytes: resources.memtable_bytes,
             table_bytes: resources.table_bytes,
@@ -160,11 +164,16 @@ impl Generation {
         self.sizes.tree_bytes() + self.sizes.blob_bytes()
     }
 
-    /// Lists the table files of both trees, each with the XXH3-128 of its contents.
-    pub(super) fn table_files(&self) -> Vec<(PathBuf, u128)> {
+    pub(super) fn scrub(&self) -> Scrub {
         let versions = [&self.tree, &self.blobs.tree].map(AbstractTree::current_version);
         let tables = versions.iter().flat_map(|version| version.iter_tables());
-        tables.map(|table| (table.path.to_path_buf(), table.checksum().into_u128())).collect()
+        let files = tables.map(|table| (table.path.to_path_buf(), table.checksum().into_u128()));
+        Scrub::new(self.path.clone(), files.collect())
+    }
+
+    /// Makes the next start verify all tables, because the tree's errors don't name their file.
+    pub(super) fn mark_corrupt(&self) {
+        scrub::mark(&self.path, None);
     }
 
     /// Writes a batch. `None` removes a key. Only one thread may write.

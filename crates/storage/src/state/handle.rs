@@ -66,7 +66,7 @@ impl StateHandle {
 
     /// Begins to verify the checksums of the current table files.
     pub fn scrub(&self) -> Scrub {
-        Scrub::new(self.generation().table_files())
+        self.generation().scrub()
     }
 
     /// Starts to receive a snapshot of the state after log entry `index`. The current state stays

@@ -40,7 +40,10 @@ impl Workers {
             let run = move || match catch_unwind(AssertUnwindSafe(|| work(&generation))) {
                 Ok(Ok(())) => {}
                 Ok(Err(lsm_tree::Error::Io(error))) => generation.fail(&error.to_string()),
-                Ok(Err(error)) => generation.fail(&format!("a file is corrupt: {error}. {AFTER_CORRUPTION}")),
+                Ok(Err(error)) => {
+                    generation.mark_corrupt();
+                    generation.fail(&format!("a file is corrupt: {error}. {AFTER_CORRUPTION}"));
+                }
                 Err(panic) => generation.fail(panic_message(panic.as_ref())),
             };
             workers.threads.push(thread::Builder::new().name(name.to_owned()).spawn(run)?);

@@ -19,6 +19,7 @@ use crate::{
         keys::{self, POSITION_KEY, is_key},
         memtable::{Keys, Range},
         records::{Hold, NEWEST, Pair, Record},
+        stopped,
     },
 };
 
@@ -239,6 +240,12 @@ impl Generation {
     }
 
     fn read_error(&self, error: &lsm_tree::Error) -> StoreError {
+        if let Some(original) = &self.original {
+            return StoreError::Failed(stopped::locate_corruption(original, error.to_string()).to_string());
+        }
+        if !matches!(error, lsm_tree::Error::Io(_)) {
+            self.mark_corrupt();
+        }
         StoreError::Failed(format!(
             "{} is corrupt or cannot be read: {error}. {AFTER_CORRUPTION}",
             self.path.display()
