@@ -38,6 +38,11 @@ pub enum Verdict {
     /// All servers and links are working, so the shard tolerates as many failures as its size
     /// allows. A shard with one or two voters tolerates none.
     Healthy,
+    /// All servers and links are working, but the members hold different data.
+    Diverged,
+    /// All servers and links are working, but the shard was recovered or restored, and is still
+    /// waiting for its other voters or for `pontoon meet`.
+    Recovering,
     /// All servers and links are working, but a membership [`Change`] is in progress.
     Changing,
     /// Writes are committing, but a server or link is faulty or unverified.
@@ -181,6 +186,12 @@ impl Health {
     /// Whether the verdict is [`Verdict::Healthy`].
     pub fn is_healthy(&self) -> bool {
         self.verdict == Verdict::Healthy
+    }
+
+    /// Whether the shard tolerates as many failures as its size allows. A mismatch doesn't count,
+    /// because fixing it may take a rolling restart.
+    pub fn allows_stops(&self) -> bool {
+        matches!(self.verdict, Verdict::Healthy | Verdict::Diverged | Verdict::Recovering)
     }
 
     /// Returns a sort key for choosing among the verdicts of several servers. Use the greatest: any

@@ -73,6 +73,8 @@ pub enum Cause {
     UnprovenLinks,
     /// A membership change is in progress.
     Changing,
+    /// A recovered or restored shard is waiting for its other voters, or for `pontoon meet`.
+    Recovering,
     /// The server takes several times longer to respond than the others, because of its network or
     /// CPU.
     SlowServer,
@@ -210,6 +212,7 @@ impl Problem {
                     | Behind
                     | UnprovenLinks
                     | Changing
+                    | Recovering
             )
     }
 }

@@ -202,12 +202,18 @@ fn a_dead_shard_affects_only_its_slots_until_it_is_recovered() {
     .expect(0, &[&format!("remains part of cluster {id}")]);
     let recovered = SingleServer::start(&data, &["--secret-file", name(&cluster.path("secret"))]);
     recovered.call(&["PING"]);
+    let says = |part: &str| format!("{:?}", recovered.call(&["PONTOON", "HEALTH"])).contains(part);
+    wait_until("it asks for the others", || says("recovering: the shard is waiting for `pontoon meet`"));
     meet(&[recovered.port, cluster.port(1)]).expect(0, &[]);
     assert_values(&[cluster.port(1), recovered.port], "kept");
     cluster.run_at(1, &["put", "a", "1"]).expect(0, &["OK"]);
     assert_eq!(recovered.call(&["GET", "a"]), bulk("1"));
     assert_eq!(recovered.call(&["CONFIG", "GET", "value-bytes-max"]), array(&["value-bytes-max", "2097152"]));
     cluster.run_at(1, &["backup", name(&backups), "--keep", "1"]).expect(0, &[".backup\n"]);
+
+    wait_until("it's healthy among single servers", || says("healthy: all servers are up"));
+    (3..=4).for_each(|id| cluster.join(id));
+    wait_until("it lacks voters", || says("recovering: the other voters"));
 }
 
 #[test]

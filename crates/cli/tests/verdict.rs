@@ -5,7 +5,10 @@ use std::fs;
 use pontoon_admin::{Cause, Diagnosis, Verdict};
 use serde_json::Value as Json;
 
-use crate::support::{Cluster, Connection, eventually, http_get, proxy::Proxy, run};
+use crate::{
+    consistency::diverged,
+    support::{Cluster, Connection, eventually, http_get, proxy::Proxy, run},
+};
 
 fn start_healthy(count: usize, flags: &[&str]) -> Cluster {
     let cluster = Cluster::start(count, flags);
@@ -73,6 +76,37 @@ fn a_lone_voter_has_the_same_verdict_everywhere() {
         Verdict::Healthy,
         "all servers are up, but the cluster needs three",
     );
+}
+
+#[test]
+fn a_diverged_cluster_is_not_healthy_but_can_be_restarted() {
+    let mut cluster = diverged(3);
+    cluster.skip_final_comparison("the servers have diverged");
+    await_verdict(&cluster, 1, Verdict::Diverged, "the data on server 3 differs");
+    assert_eq!(overview(&cluster, 1)["members"][2]["is_diverged"], true);
+    cluster.run_at(1, &["wait", "--safe-to-stop", "--timeout", "1m"]).expect(0, &["diverged: "]);
+    cluster.run_at(1, &["drain", "2", "--timeout", "1m"]).expect(0, &["server 2 has stopped"]);
+    cluster.await_end(2);
+    cluster.run_at(1, &["wait", "--safe-to-stop", "--timeout", "1s"]).expect(1, &[]);
+}
+
+#[test]
+fn a_recovered_server_is_not_healthy_without_its_peers() {
+    let mut cluster = Cluster::start_some(1, 3, &[]);
+    cluster.await_leader();
+    cluster.kill(1);
+    run(&["recover", cluster.data(1).to_str().unwrap(), "--accept-loss"]).expect(0, &[]);
+    cluster.spawn(1, &[]);
+    cluster.run_at(1, &["wait", "--timeout", "1m"]).expect(0, &["healthy: "]);
+    cluster.kill(1);
+    let peers = [1, 2, 3].map(|id| format!("127.0.0.1:{}", cluster.peer_port(id))).join(",");
+    cluster.spawn(1, &["--peers", &peers]);
+    cluster
+        .run_at(1, &["wait", "--safe-to-stop", "--timeout", "1m"])
+        .expect(0, &["recovering: the other voters"]);
+    cluster.run_at(1, &["doctor"]).expect(1, &["A recovery or restore is unfinished"]);
+    (2..=3).for_each(|id| cluster.spawn(id, &["--peers", &peers]));
+    cluster.run_at(1, &["wait", "--timeout", "1m"]).expect(0, &["healthy: ", "one more failure"]);
 }
 
 #[test]

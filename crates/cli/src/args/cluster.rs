@@ -27,7 +27,7 @@ pub struct RemoveServerArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Waits until the cluster is healthy, like `pontoon wait`, and then stops the server as SIGTERM would: \
+Waits like `pontoon wait --safe-to-stop`, and then stops the server as SIGTERM would: \
 the server transfers leadership, finishes in-flight requests and exits. A service manager may then \
 restart it.
 
@@ -102,6 +102,9 @@ Use it in scripts, for example between the steps of a rolling restart.
 Exit codes: 0 the cluster is healthy; 1 it didn't become healthy within --timeout, or another error \
 occurred.")]
 pub struct WaitArgs {
+    /// Also accept `diverged` and `recovering`, which allow restarts
+    #[arg(long)]
+    pub safe_to_stop: bool,
     #[command(flatten)]
     pub only: ShardArg,
     #[command(flatten)]

@@ -68,7 +68,7 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
     let shards = shards::narrow(shards, only.shard)?;
     let drained = shards.iter().map(|shard| drain_shard(shard, None, yes, timeout)).collect();
     shards::all_of(&shards, drained)?;
-    wait::report_health(&shards, timeout)
+    wait::report_health(&shards, Health::allows_stops, timeout)
 }
 
 fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> Result<(), Failure> {
@@ -88,7 +88,7 @@ fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> 
     for id in ids {
         if all || !yes {
             // A server may announce a new address during the wait.
-            members = wait::await_health(shard, cluster.deadline).map_err(|reason| {
+            members = wait::await_safe_stop(shard, cluster.deadline).map_err(|reason| {
                 let advice = if all { "" } else { "; use --yes to stop it anyway" };
                 Failure::new(format_args!("didn't stop server {id}: {reason}{advice}"))
             })?;

@@ -85,13 +85,9 @@ impl Report {
         Report { shard, rows: without_proxies(rows), health, problems }
     }
 
-    /// Whether the shard is healthy and consistent, and this client reaches the given members.
+    /// Whether the shard is healthy, and this client reaches the given members.
     fn is_good(&self) -> bool {
-        self.health.is_healthy()
-            && self
-                .problems
-                .iter()
-                .all(|problem| !matches!(problem.cause, Cause::Unreachable | Cause::Diverged))
+        self.health.is_healthy() && self.problems.iter().all(|problem| problem.cause != Cause::Unreachable)
     }
 
     fn describe(&self) -> String {

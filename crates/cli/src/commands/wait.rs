@@ -26,14 +26,18 @@ use pontoon_cli_support::{
 use super::{examination, status};
 use crate::args::WaitArgs;
 
+/// The condition on a verdict: [`Health::is_healthy`] or [`Health::allows_stops`].
+type Goal = fn(&Health) -> bool;
+
 /// Repeated checks of one shard.
 struct Watch {
     client: ShardClient,
+    goal: Goal,
     /// The commit index of the first verdict.
     committed: Option<u64>,
 }
 
-pub fn run(WaitArgs { only, call }: WaitArgs) -> Result<(), Failure> {
+pub fn run(WaitArgs { safe_to_stop, only, call }: WaitArgs) -> Result<(), Failure> {
     let (given, access) = (call.client.servers.clone(), call.client.access()?);
     let deadline = Instant::now() + call.timeout.0;
     let find = || {
@@ -43,12 +47,13 @@ pub fn run(WaitArgs { only, call }: WaitArgs) -> Result<(), Failure> {
         shards::find(&given, &access, deadline).map_err(Unmet::Unanswered)
     };
     let shards = shards::narrow(await_condition(deadline, find).map_err(is_unhealthy)?, only.shard)?;
-    report_health(&shards, deadline.saturating_duration_since(Instant::now()))
+    let goal = if safe_to_stop { Health::allows_stops } else { Health::is_healthy };
+    report_health(&shards, goal, deadline.saturating_duration_since(Instant::now()))
 }
 
-/// Waits until all these shards are healthy at the same time, and prints their verdicts.
-pub fn report_health(shards: &[Shard], timeout: Duration) -> Result<(), Failure> {
-    let mut watches: Vec<_> = shards.iter().map(Watch::of).collect();
+/// Waits until all these shards meet the goal at the same time, and prints their verdicts.
+pub fn report_health(shards: &[Shard], goal: Goal, timeout: Duration) -> Result<(), Failure> {
+    let mut watches: Vec<_> = shards.iter().map(|shard| Watch::of(shard, goal)).collect();
     let deadline = Instant::now() + timeout;
     let check = || {
         let (mut verdicts, mut reasons) = (Vec::new(), Vec::new());
@@ -67,10 +72,10 @@ pub fn report_health(shards: &[Shard], timeout: Duration) -> Result<(), Failure>
     Ok(())
 }
 
-/// Waits until a shard is healthy and returns its members. At the deadline, returns the reason why
-/// it's unhealthy.
-pub fn await_health(shard: &Shard, deadline: Instant) -> Result<Vec<Member>, String> {
-    let mut watch = Watch::of(shard);
+/// Waits until it's safe to stop one of a shard's members, and returns them. At the deadline,
+/// returns the reason why it isn't.
+pub fn await_safe_stop(shard: &Shard, deadline: Instant) -> Result<Vec<Member>, String> {
+    let mut watch = Watch::of(shard, Health::allows_stops);
     await_condition(deadline, || watch.check(deadline)).map(|(_, members)| members)
 }
 
@@ -89,11 +94,11 @@ fn await_condition<T>(deadline: Instant, check: impl FnMut() -> Result<T, Unmet>
 }
 
 impl Watch {
-    fn of(shard: &Shard) -> Watch {
-        Watch { client: ShardClient::of(shard), committed: None }
+    fn of(shard: &Shard, goal: Goal) -> Watch {
+        Watch { client: ShardClient::of(shard), goal, committed: None }
     }
 
-    /// Returns the verdict and the members, if it's healthy and all of them confirm it.
+    /// Returns the verdict and the members, if it meets the goal and all of them confirm it.
     fn check(&mut self, deadline: Instant) -> Result<(Health, Vec<Member>), Unmet> {
         // Allow extra time, or a healthy shard would look unresponsive in the last check.
         let reply = self.client.call(STATUS, Patience::Poll, deadline + DEAD_AFTER);
@@ -115,7 +120,7 @@ impl Watch {
         }
         let doubt = awaited().zip(&rows).find_map(|(member, row)| self.doubt(member, row, &health));
         let has_all = health.members.iter().all(|judged| members.iter().any(|member| member.id == judged.id));
-        Err(Unmet::Because(match (doubt, health.is_healthy()) {
+        Err(Unmet::Because(match (doubt, (self.goal)(&health)) {
             (None, true) if has_all => return Ok((health, members)),
             (None, true) => "some servers don't know about the newest member yet".to_string(),
             (Some(doubt), true) => doubt,
@@ -133,7 +138,7 @@ impl Watch {
             Ok(status) if status.node_id != id => Some(another_answers(member, status.node_id)),
             Ok(status) => {
                 let lags = status.leader != health.leader || Some(status.applied_index) < self.committed;
-                (health.is_healthy() && lags).then(|| format!("server {id} hasn't caught up"))
+                ((self.goal)(health) && lags).then(|| format!("server {id} hasn't caught up"))
             }
         }
     }

@@ -150,7 +150,7 @@ fn add_cluster(exposition: &mut Exposition, service: &Service, status: &ServerSt
 
 /// Adds the health metrics, which only the leader reports. An alert fires if they're missing.
 fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerStatus) {
-    let health = health::of_leader(&service.core);
+    let health = health::of_leader(&service.core, &service.settings);
     let health = health.as_ref();
     let members = || health.into_iter().flat_map(|health| &health.members);
     let link = |from: u64, to: u64| [label("from", from), label("to", to)].concat();
@@ -213,7 +213,8 @@ fn add_health(exposition: &mut Exposition, service: &Service, status: &ServerSta
 }
 
 fn add_standbys(exposition: &mut Exposition, service: &Service) {
-    let standbys = health::of_leader(&service.core).map(|health| health.standbys).unwrap_or_default();
+    let standbys =
+        health::of_leader(&service.core, &service.settings).map(|health| health.standbys).unwrap_or_default();
     exposition.gauges(
         "pontoon_standby_up",
         "Whether a standby is responding. Reported by the leader only.",

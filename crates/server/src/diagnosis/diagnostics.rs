@@ -85,7 +85,7 @@ impl Diagnostics {
 
     /// Returns the leader's current verdict. Without its answer, the cluster is unhealthy.
     pub(crate) async fn health(&self) -> Health {
-        if let Some(health) = health::of_leader(&self.core) {
+        if let Some(health) = health::of_leader(&self.core, &self.settings) {
             return health;
         }
         // The leader is asked alone first, so that a hanging follower causes no delay.
@@ -110,7 +110,7 @@ impl Diagnostics {
     }
 
     fn view(&self) -> View {
-        match health::of_leader(&self.core) {
+        match health::of_leader(&self.core, &self.settings) {
             Some(health) => View::Leader(health),
             None => View::Other(VoterSet::of(self.settings.node.0, &self.core.status().replica)),
         }

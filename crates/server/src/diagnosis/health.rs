@@ -1,7 +1,7 @@
 //! Converts the replica's health assessment into the admin API's [`Health`], which all tools show.
 //!
-//! Only the replica judges servers and links. The doctor's other findings don't affect health,
-//! because an old backup or an expiring certificate must not block a restart.
+//! Only the replica judges servers and links. This module adds a mismatch and an unfinished
+//! recovery. The doctor's other findings, such as an old backup, are only warnings.
 
 mod voter_set;
 
@@ -11,11 +11,12 @@ use pontoon_admin::{
     Change, Fault, Health, Link, Member, MemberHealth, MemberRole, Part, Slowness, StandbyHealth, Verdict,
     name_servers,
 };
+use pontoon_kv::{Members, NodeId};
 use pontoon_replica::{self as replica, reconciler::promotions};
 
 pub(super) use self::voter_set::VoterSet;
 use super::status;
-use crate::core::CoreHandle;
+use crate::{core::CoreHandle, settings::Settings};
 
 /// If the core loop is overdue by this much, its last health report is stale. The check is needed
 /// because the admin port responds even when the rest of the server is stuck.
@@ -24,10 +25,36 @@ const CORE_DELAY_MAX: Duration = Duration::from_secs(2);
 /// A standby is late above this lag, which matches the alert in `packaging/alerts.yaml`.
 const STANDBY_LAG_MS_MAX: u64 = 5_000;
 
+/// The conditions that keep a shard from being healthy even though its servers and links work.
+#[derive(Default)]
+struct Concerns {
+    suspects: Vec<u64>,
+    lacks_voters: bool,
+    is_rejoining: bool,
+}
+
 /// Returns the cluster's current health if this server is the leader. Only the leader knows it.
-pub(crate) fn of_leader(core: &CoreHandle) -> Option<Health> {
+pub(crate) fn of_leader(core: &CoreHandle, settings: &Settings) -> Option<Health> {
     let (judged, status) = (core.health()?, core.status());
-    is_current(&judged, &status).then(|| convert(&judged, status.replica.term.0, &status::members(core)))
+    let records = core.members();
+    let concerns = Concerns {
+        suspects: records.mismatch().map(|mismatch| status::ids(&mismatch.suspects)).unwrap_or_default(),
+        lacks_voters: status.replica.membership.voters.len() == 1 && expects_voters(&records, settings),
+        is_rejoining: records.metadata.is_rejoining,
+    };
+    is_current(&judged, &status)
+        .then(|| convert(&judged, status.replica.term.0, &status::members(core), &concerns))
+}
+
+/// Whether this server was recovered or restored, and isn't meant to stay alone, judging by its
+/// `--peers` and the other shards. The old member count wouldn't tell, because a restored copy and
+/// a promoted standby are alone on purpose.
+fn expects_voters(records: &Members, settings: &Settings) -> bool {
+    // A recovery or a restore gives its only initial member an id above all earlier ones.
+    let is_rebuilt =
+        settings.node > NodeId(1) && settings.cluster.initial_members.keys().eq([&settings.node]);
+    let has_peers = settings.join_lists_all && settings.join.len() >= 3;
+    is_rebuilt && (has_peers || records.shards().any(|shard| shard.servers.len() >= 3))
 }
 
 fn is_current(judged: &replica::Health, status: &crate::Status) -> bool {
@@ -35,7 +62,7 @@ fn is_current(judged: &replica::Health, status: &crate::Status) -> bool {
         && status.core_delay().is_some_and(|delay| delay < CORE_DELAY_MAX)
 }
 
-fn convert(judged: &replica::Health, term: u64, members: &[Member]) -> Health {
+fn convert(judged: &replica::Health, term: u64, members: &[Member], concerns: &Concerns) -> Health {
     let has_faults = judged.members.iter().any(|member| member.fault.is_some());
     let change = change(judged, members);
     let voters = count(members, MemberRole::Voter);
@@ -45,6 +72,8 @@ fn convert(judged: &replica::Health, term: u64, members: &[Member]) -> Health {
             () if has_faults || !judged.broken_links.is_empty() => Verdict::Degraded,
             () if change.as_ref().is_some_and(blocks_restarts) => Verdict::Changing,
             () if judged.failures_survived < voters.saturating_sub(1) / 2 => Verdict::Degraded,
+            () if !concerns.suspects.is_empty() => Verdict::Diverged,
+            () if concerns.lacks_voters || concerns.is_rejoining => Verdict::Recovering,
             () => Verdict::Healthy,
         },
         reason: String::new(),
@@ -57,7 +86,7 @@ fn convert(judged: &replica::Health, term: u64, members: &[Member]) -> Health {
         broken_links: judged.broken_links.iter().map(|(from, to)| Link { from: from.0, to: to.0 }).collect(),
         change,
     };
-    health.reason = reason(&health);
+    health.reason = reason(&health, concerns);
     health
 }
 
@@ -126,21 +155,27 @@ fn count(members: &[Member], role: MemberRole) -> usize {
     members.iter().filter(|member| member.role == role).count()
 }
 
-fn reason(health: &Health) -> String {
+fn reason(health: &Health, concerns: &Concerns) -> String {
     let faults = health.members.iter().filter_map(|member| Some(describe_fault(member.fault?, member.id)));
     // A server that is cut off is reason enough. The doctor lists its links.
     let is_news =
         |link: &&Link| [link.from, link.to].iter().all(|end| health.fault(*end) != Some(Fault::CutOff));
     let links = health.broken_links.iter().filter(is_news);
     let links = links.map(|Link { from, to }| format!("server {from} can't reach server {to}"));
-    let findings: Vec<String> = faults.chain(links).collect();
-    let mut text = match health.verdict {
-        _ if !findings.is_empty() => findings.join(", "),
-        Verdict::Healthy | Verdict::Changing => "all servers are up".to_string(),
-        Verdict::Degraded | Verdict::Unhealthy | Verdict::Unknown => {
-            "probes between some servers are timing out".to_string()
-        }
-    };
+    let mut findings: Vec<String> = faults.chain(links).collect();
+    if findings.is_empty() && matches!(health.verdict, Verdict::Degraded | Verdict::Unhealthy) {
+        findings.push("probes between some servers are timing out".to_string());
+    }
+    if !concerns.suspects.is_empty() {
+        findings.push(format!("the data on {} differs", name_servers(&concerns.suspects)));
+    }
+    if concerns.is_rejoining {
+        findings.push("the shard is waiting for `pontoon meet`".to_string());
+    }
+    if concerns.lacks_voters {
+        findings.push("the other voters haven't joined yet".to_string());
+    }
+    let mut text = if findings.is_empty() { "all servers are up".to_string() } else { findings.join(", ") };
     text += &match (health.verdict, health.failures_survived) {
         (Verdict::Unhealthy, _) => ", and there is no quorum for writes".to_string(),
         (Verdict::Healthy, 0) => ", but the cluster needs three voters to survive a failure".to_string(),

@@ -182,7 +182,7 @@ fn leadership(
     replica: &pontoon_replica::Status,
     has_applied: bool,
 ) -> Option<Leadership> {
-    let health = health::of_leader(core)?;
+    let health = health::of_leader(core, settings)?;
     let (trace, frames) = (&core.metrics().trace, history.frames());
     let lag = |member: &MemberHealth| {
         let matched = member.stored_index;

@@ -118,7 +118,7 @@ fn point(frame: &Frame, at_ms: u64) -> Json {
     })
 }
 
-fn members(Diagnosis { health, members, .. }: &Diagnosis, frames: &[Arc<Frame>]) -> Json {
+fn members(Diagnosis { health, members, consistency, .. }: &Diagnosis, frames: &[Arc<Frame>]) -> Json {
     let latest = frames.last();
     let leader = latest.and_then(|frame| frame.leader());
     let rows = members.iter().map(|member| {
@@ -137,6 +137,7 @@ fn members(Diagnosis { health, members, .. }: &Diagnosis, frames: &[Arc<Frame>])
             "role": member.role,
             "is_leader": is_leader,
             "is_up": is_up,
+            "is_diverged": consistency.as_ref().is_some_and(|check| check.diverged.contains(&member.id)),
             "health": health.member(member.id),
             "lag_ms": if is_leader { Some(0) } else { lag_ms },
             "snapshot_bytes": leader.and_then(|(_, leader)| leader.snapshot_bytes.get(&member.id)),

@@ -11,7 +11,8 @@ use crate::diagnosis::health::{blocks_restarts, standby_warning};
 const WAIT: &str = "wait --timeout 10m";
 const CHECK_LINK: &str = "if this persists, check the MTU and the firewall rules for the peer ports";
 
-/// Lists the problems in a verdict. Any verdict other than healthy yields at least one.
+/// Lists the problems in a verdict. Any verdict other than healthy yields at least one, except that
+/// a mismatch has its own rule.
 pub(super) fn explain(case: &Case) -> Vec<Problem> {
     let health = case.health;
     let mut problems = Vec::new();
@@ -30,12 +31,18 @@ pub(super) fn explain(case: &Case) -> Vec<Problem> {
         );
         problems.push(Problem::new(Cause::Changing, sentence, case.pontoon(WAIT)));
     }
+    if health.verdict == Verdict::Recovering {
+        let sentence = "A recovery or restore is unfinished: start the other servers with empty data \
+             directories. In a sharded cluster, run `pontoon meet` first, and start them with --shard. See \
+             docs/operations/recover.md.";
+        problems.push(Problem::new(Cause::Recovering, sentence, case.pontoon(WAIT)));
+    }
     if health.verdict == Verdict::Unknown {
         let sentence = format!("The leader is running a newer version, and reports: {}.", health.reason);
         problems.push(Problem::new(Cause::Unknown, sentence, case.pontoon("status")));
     }
     let explains = |problem: &Problem| problem.explains_verdict() || problem.cause == Cause::Unknown;
-    if !health.is_healthy() && !problems.iter().any(explains) {
+    if !health.allows_stops() && !problems.iter().any(explains) {
         let sentence = "Probes between some servers are timing out, so don't stop any server now. If this \
              persists, look for a server with a CPU quota or a slow network.";
         problems.push(Problem::new(Cause::UnprovenLinks, sentence, case.pontoon(WAIT)));

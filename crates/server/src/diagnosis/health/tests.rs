@@ -39,7 +39,7 @@ fn healthy(members: &[Member]) -> replica::Health {
 pub(crate) fn health(members: &[Member], change: impl FnOnce(&mut replica::Health)) -> Health {
     let mut judged = healthy(members);
     change(&mut judged);
-    convert(&judged, 1, members)
+    convert(&judged, 1, members, &Concerns::default())
 }
 
 #[test]
@@ -124,4 +124,14 @@ fn a_hung_leader_does_not_report_stale_health() {
     };
     let (overdue, later) = (Instant::now() - CORE_DELAY_MAX, Instant::now() + Duration::from_secs(3600));
     assert_eq!([with(1, later), with(1, overdue), with(2, later)], [true, false, false]);
+}
+
+#[test]
+fn a_mismatch_never_hides_that_a_stop_is_unsafe() {
+    let (members, concerns) = (voters(3), Concerns { suspects: vec![3], ..Concerns::default() });
+    let mut judged = healthy(&members);
+    assert!(convert(&judged, 1, &members, &concerns).allows_stops());
+    judged.members[1].fault = Some(replica::Fault::Silent);
+    let health = convert(&judged, 1, &members, &concerns);
+    assert!(!health.allows_stops() && health.reason.contains("server 3 differs"), "{health}");
 }

@@ -59,11 +59,14 @@ function indexes({ indexes }) {
   return indexes.length ? section("Search indexes", ["inspect one with ", h("code", "FT.INFO NAME")], table(columns, indexes.map(row))) : null;
 }
 
+const nameServers = ids => `${ids.length > 1 ? "servers" : "server"} ${new Intl.ListFormat("en").format(ids.map(String))}`;
+
 const consistency = (check) =>
-  section("Consistency check", null, h("p", !check ? "The check is off, or needs pontoon upgrade." : [
-    check.diverged.length ? `Servers with diverged data: ${check.diverged.join(", ")}. ` : "",
+  section("Consistency check", null, h("p", !check ? "The check needs pontoon upgrade." : [
+    check.diverged.length ? `The data on ${nameServers(check.diverged)} differs. ` : "",
+    check.schedule === "off" ? "The check is turned off. " : "",
     check.pass_age_s === null ? "The first pass isn't complete yet." : `The last complete pass ended ${span(check.pass_age_s)} ago.`,
-    check.absent.length ? ` Servers that missed a part of it: ${check.absent.join(", ")}.` : "",
+    check.absent.length ? ` It ran partly without ${nameServers(check.absent)}.` : "",
   ].join("")));
 
 const backup = ({ backup_age_s, archive_lag_s }, address) =>

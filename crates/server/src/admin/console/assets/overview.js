@@ -4,7 +4,7 @@ import { charts, eventShape } from "./chart.js";
 import { shardNotice, splitNotice } from "./shards.js";
 import { bytes, clock, count, empty, h, importNotice, micros, notice, problemList, section, sign, span, table } from "./view.js";
 
-const STATES = { healthy: "good", unhealthy: "bad" };
+const STATES = { healthy: "good", diverged: "bad", unhealthy: "bad" };
 /** The left end of the lag's scale is 10^4 ms. */
 const LAG_DECADES = 4;
 /** The tiles cover this many points, one for each second, so that they can be read before they change. */
@@ -59,6 +59,7 @@ export function role(member) {
   const name = member.is_leader ? "leader" : member.role === "voter" ? "follower" : member.role;
   const { fault, slowness } = member.health ?? {};
   if (fault) return h("span.role.down", sign("bad"), fault.replace("-", " "));
+  if (member.is_diverged) return h("span.role.down", sign("bad"), `diverged ${name}`);
   return h(member.is_leader ? "span.role.leader" : "span.role", slowness && sign("warning"), slowness ? `slow ${name}` : name);
 }
 
