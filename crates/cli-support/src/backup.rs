@@ -25,7 +25,7 @@ use crate::{
         access::Access,
         client::{Prefer, ShardClient, Unanswered},
         connection::{Connection, ConnectionError},
-        info::{Row, ask_all},
+        info::{Row, answers, ask_all, suspects},
         shards::{self, Shard},
     },
     terminal::{
@@ -174,6 +174,11 @@ pub struct Incoming {
     pub entry: String,
     /// The slots that the backup covers.
     pub slots: SlotRange,
+    /// The sending server's id.
+    node: Option<u64>,
+    /// The shard's suspects at the beginning and at the end of the transfer.
+    suspects: Vec<u64>,
+    access: Access,
     connection: Connection,
     /// Replies that have arrived, and aren't written yet.
     first_parts: VecDeque<Reply>,
@@ -213,7 +218,35 @@ impl Incoming {
             Failure::new(format_args!("no server can provide a backup: {advice} ({round})"))
         })?;
         let connection = client.disconnect().expect("an attempt has succeeded");
-        Ok(Incoming { server, cluster, entry, slots, connection, first_parts })
+        let node = answers(&answering).find(|(address, _)| **address == server).map(|(_, info)| info.node_id);
+        let suspects = suspects(&answering).unwrap_or_default().to_vec();
+        Ok(Incoming {
+            server,
+            cluster,
+            entry,
+            slots,
+            node,
+            suspects,
+            access: access.clone(),
+            connection,
+            first_parts,
+        })
+    }
+
+    /// Whether the shard's servers hold different data. Even the majority may be wrong, so this
+    /// backup must not replace older ones.
+    pub fn has_mismatch(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    /// Returns a warning for the operator if the backup comes from a suspect.
+    pub fn warning(&self) -> Option<String> {
+        let node = self.node.filter(|node| self.suspects.contains(node))?;
+        Some(format!(
+            "this copy comes from server {node} at {}, whose data has diverged and may be wrong: see \
+             docs/operations/divergence.md",
+            self.server
+        ))
     }
 
     /// Tells the server that the backup is stored. If that fails, the backup is still complete.
@@ -244,6 +277,9 @@ impl Incoming {
                 }
                 Ok(Reply::Ok) => {
                     out.flush().map_err(|error| cannot_write(target, &error))?;
+                    // A transfer can take hours.
+                    let source = ask_all(vec![self.server.clone()], &self.access);
+                    self.suspects.extend(suspects(&source).unwrap_or_default());
                     return Ok(bytes);
                 }
                 Ok(Reply::Error(error)) => error.into_owned(),

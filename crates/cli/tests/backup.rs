@@ -356,3 +356,24 @@ fn a_spare_does_not_count_toward_a_surviving_quorum() {
     let error = fail(&["recover", cluster.data(4).to_str().unwrap(), "--accept-loss"]);
     assert!(error.contains("recover one of them instead"), "{error}");
 }
+
+#[test]
+fn the_data_of_a_suspect_is_never_used_silently() {
+    let mut cluster = crate::consistency::diverged(2);
+    cluster.wait_until("a mismatch", || cluster.run_at(2, &["status"]).stdout.contains("MISMATCH"));
+    let (backups, data) = (cluster.path("backups"), cluster.data(2));
+    let old = backups.join("pontoon-2026-01-01-00-00-00.backup");
+    fs::create_dir(&backups).unwrap();
+    fs::write(&old, "a good one").unwrap();
+    cluster
+        .run_at(2, &["backup", backups.to_str().unwrap(), "--keep", "1"])
+        .expect(0, &["comes from server 2", "no old backups were removed"]);
+    assert!(old.exists());
+    (1..=2).for_each(|id| cluster.kill(id));
+    for (command, code) in [("inspect", 0), ("verify", 0), ("recover", 1)] {
+        run(&[command, data.to_str().unwrap()]).expect(code, &["this server's data has diverged"]);
+    }
+    succeed(&["recover", data.to_str().unwrap(), "--accept-loss"]);
+    cluster.spawn(2, &[]);
+    cluster.run_at(2, &["wait", "--timeout", "1m"]).expect(0, &["healthy: "]);
+}

@@ -178,12 +178,16 @@ fn take_states(
             let mut copy = PartialFile::create(path).map_err(failed)?;
             let bytes = incoming.copy_to(&mut copy.file, &copy.path.display().to_string())?;
             let moment = format!("log entry {}", incoming.entry);
+            if let Some(warning) = incoming.warning() {
+                output::print_warning(warning);
+            }
             drop(incoming);
             Ok((vec![open(&copy.path, bytes)?], moment))
         }
         Backup::Shards(shards) => {
             let mut directory = PartialDirectory::create(path).map_err(failed)?;
             directory.receive(shards, Freshness::Current)?;
+            directory.files.iter().filter_map(|file| file.source.warning()).for_each(output::print_warning);
             let states =
                 directory.files.iter().map(|file| open(&file.path, file.bytes)).collect::<Result<_, _>>()?;
             Ok((states, format!("{} shards", directory.files.len())))

@@ -7,7 +7,7 @@ use std::{
 
 use pontoon_cli_support::{
     backup::{Freshness, Incoming},
-    remote::info::{answers, ask_all},
+    remote::info::{ask_all, suspects},
     terminal::failure::Failure,
 };
 use pontoon_kv::Index;
@@ -80,6 +80,9 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
     let entry = Index(incoming.entry.parse().map_err(Failure::new)?);
     shared.progress.lock().witness.watch(Some(entry..=entry));
     incoming.copy_to(&mut BufWriter::new(&plain.0), &spool)?;
+    if let Some(warning) = incoming.warning() {
+        warn!(warning, "the base backup comes from a suspect");
+    }
     let (base, file) = verify_and_prepare(shared, timeline, plain).map_err(|error| {
         Failure::new(format_args!("cannot use the backup from {}: {error}", incoming.server))
     })?;
@@ -159,9 +162,7 @@ fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
 /// Whether the newer base backups may have come from a diverged server.
 fn may_have_diverged(shared: &Shared) -> bool {
     let servers = shared.servers.lock().clone();
-    let rows = ask_all(servers, &shared.access);
-    let newest = answers(&rows).map(|(_, status)| status).max_by_key(|status| status.applied_index);
-    newest.is_none_or(|status| status.consistency.as_ref().is_some_and(|check| !check.diverged.is_empty()))
+    suspects(&ask_all(servers, &shared.access)).is_none_or(|suspects| !suspects.is_empty())
 }
 
 /// Deletes objects that aren't needed for any restore within `--retention`. `done` tracks the last

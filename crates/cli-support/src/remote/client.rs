@@ -19,7 +19,7 @@ use pontoon_resp::{ErrorCode, Reply};
 use super::{
     access::Access,
     connection::{Connection, ConnectionError, DEAD_AFTER, while_refused},
-    info::Row,
+    info::{Row, suspects},
     shards::Shard,
 };
 use crate::{login::with_advice, terminal::failure::Failure};
@@ -43,7 +43,8 @@ pub struct ShardClient {
     is_visitor: bool,
 }
 
-/// Which servers a client tries first. Servers with an unknown status come last.
+/// Which servers a client tries first. The suspects of a mismatch come after the other working
+/// servers, and servers with an unknown status come last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prefer {
     /// The leader, whose reads are the quickest.
@@ -108,8 +109,9 @@ impl ShardClient {
 
     /// Creates a client that ranks the servers by the status in `rows`.
     pub fn preferring(prefer: Prefer, rows: &[Row], access: Access) -> ShardClient {
+        let suspects = suspects(rows).unwrap_or_default();
         let mut rows: Vec<&Row> = rows.iter().collect();
-        rows.sort_by_key(|(_, info)| Reverse(info.as_ref().ok().map(|info| prefer.merit(info))));
+        rows.sort_by_key(|(_, info)| Reverse(info.as_ref().ok().map(|info| prefer.merit(info, suspects))));
         let addresses = rows.into_iter().map(|(server, _)| server.clone()).collect();
         ShardClient { addresses, ..ShardClient::new(Vec::new(), access) }
     }
@@ -292,13 +294,13 @@ impl ShardClient {
 
 impl Prefer {
     /// Sort key of a server. The greatest is tried first.
-    fn merit(self, info: &ServerStatus) -> impl Ord + use<> {
+    fn merit(self, info: &ServerStatus, suspects: &[u64]) -> impl Ord + use<> {
         let (has_role, has_leader) = match self {
             Prefer::Leader => (info.role == Role::Leader, info.leader.is_some()),
             Prefer::Follower => (info.role == Role::Follower, info.leader.is_some()),
             Prefer::Any => (true, true),
         };
-        (has_leader, has_role, info.applied_index)
+        (has_leader, !suspects.contains(&info.node_id), has_role, info.applied_index)
     }
 }
 
@@ -397,5 +399,37 @@ impl fmt::Display for Unanswered {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let reasons: Vec<_> = self.0.iter().map(|(server, error)| format!("{server}: {error}")).collect();
         f.write_str(&reasons.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_admin::Consistency;
+
+    use super::*;
+
+    #[test]
+    fn a_suspect_is_tried_last_even_before_it_knows() {
+        let row = |node_id: u64, role, applied_index, diverged| {
+            let consistency = Some(Consistency { diverged, ..Consistency::default() });
+            let status = ServerStatus {
+                node_id,
+                role,
+                applied_index,
+                consistency,
+                leader: Some(1),
+                ..ServerStatus::default()
+            };
+            (node_id.to_string(), Ok(status))
+        };
+        let rows = [
+            row(1, Role::Leader, 9, vec![2]),
+            row(2, Role::Follower, 8, vec![]),
+            row(3, Role::Follower, 7, vec![]),
+        ];
+        assert_eq!(
+            ShardClient::preferring(Prefer::Follower, &rows, Access::default()).addresses(),
+            ["3", "1", "2"]
+        );
     }
 }

@@ -102,6 +102,13 @@ pub fn answers<T>(rows: &[Row<T>]) -> impl Iterator<Item = (&String, &T)> {
     rows.iter().filter_map(|(server, answer)| Some((server, answer.as_ref().ok()?)))
 }
 
+/// Returns the suspects of a mismatch, according to the most up-to-date server of a shard. Returns
+/// `None` if no server responded.
+pub fn suspects(rows: &[Row]) -> Option<&[u64]> {
+    let (_, newest) = answers(rows).max_by_key(|(_, status)| status.applied_index)?;
+    Some(newest.consistency.as_ref().map_or(&[], |check| &check.diverged))
+}
+
 /// Decodes the reply to a request of the admin API.
 ///
 /// # Errors

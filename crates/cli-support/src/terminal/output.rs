@@ -12,6 +12,11 @@ pub fn print_line(line: impl Display) {
     let _ = writeln!(io::stdout().lock(), "{line}");
 }
 
+/// Prints a warning on stderr. If stderr is closed, the command continues.
+pub fn print_warning(text: impl Display) {
+    let _ = writeln!(io::stderr(), "warning: {text}");
+}
+
 /// Formats an error for stderr, with the `pontoon: ` prefix and any URL credentials redacted.
 pub fn error_line(message: impl Display) -> String {
     format!("pontoon: {}\n", hide_logins(&message.to_string()))

@@ -127,6 +127,9 @@ fn report(backup: &mut Incoming, bytes: u64, freshness: Freshness, started: Inst
     // An error doesn't matter: stderr may be closed.
     let _ =
         writeln!(io::stderr(), "{shard}backup of log entry {entry} from {server}: {size}, {seconds:.1} s");
+    if let Some(warning) = backup.warning() {
+        output::print_warning(warning);
+    }
     if freshness == Freshness::Stale {
         let _ =
             writeln!(io::stderr(), "any writes acknowledged after that entry are missing from the backup");
@@ -171,7 +174,8 @@ fn write_shards(
             incomplete.display()
         ))
     })?;
-    keep.map_or(Ok(()), |keep| replace_old(&target, &cluster, &findings, keep))
+    let has_mismatch = directory.files.iter().any(|file| file.source.has_mismatch());
+    keep.map_or(Ok(()), |keep| replace_old(&target, &cluster, &findings, has_mismatch, keep))
 }
 
 /// Writes the backup to a new file in a directory, verifies it, and removes the oldest backups
@@ -184,7 +188,7 @@ fn write_into(directory: &Path, backup: &mut Incoming, keep: u16) -> Result<u64,
         findings = verify_backup(partial)?.findings;
         Ok(())
     })?;
-    replace_old(&path, &cluster, &findings, keep).map(|()| bytes)
+    replace_old(&path, &cluster, &findings, backup.has_mismatch(), keep).map(|()| bytes)
 }
 
 fn new_name(cluster: &str) -> String {
@@ -193,14 +197,25 @@ fn new_name(cluster: &str) -> String {
 }
 
 /// Prints the new backup's path, and removes the oldest backups unless the new one contains corrupt
-/// keys.
-fn replace_old(new: &Path, cluster: &str, findings: &Findings, keep: u16) -> Result<(), Failure> {
+/// keys or was taken during a mismatch.
+fn replace_old(
+    new: &Path,
+    cluster: &str,
+    findings: &Findings,
+    has_mismatch: bool,
+    keep: u16,
+) -> Result<(), Failure> {
     output::print_line(new.display());
     // Old backups may have the last good values of corrupt keys.
     check_findings(
         findings,
         "remove them with DEL. The backup is complete, and no old backups were removed",
     )?;
+    // A failure would make a scheduler retry, and fill the directory with backups.
+    if has_mismatch {
+        output::print_warning("no old backups were removed, because the servers hold different data");
+        return Ok(());
+    }
     let (directory, name) = new.parent().zip(new.file_name()).expect("the backup is in a directory");
     remove_old(directory, cluster, &name.to_string_lossy(), keep.into()).map_err(|error| {
         Failure::new(format_args!(

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use pontoon_admin::name_all;
 use pontoon_archive::{
     archive::{Archive, clusters},
     args::now_ms,
@@ -23,7 +24,7 @@ use pontoon_cli_support::{
         units::{ByteSize, utc},
     },
 };
-use pontoon_kv::Findings;
+use pontoon_kv::{Findings, Members, NodeId};
 use pontoon_resp::cluster::{ShardId, SlotRange};
 use pontoon_server::GROUP;
 use pontoon_storage::{
@@ -115,6 +116,7 @@ fn verify_path(path: &Path) -> Result<(), Failure> {
         let server = StoppedServer::open(path, GROUP).map_err(Failure::new)?;
         let (hash, findings) = server.verify().map_err(Failure::new)?;
         drop(progress);
+        warn_of_mismatch(&server.members().map_err(Failure::new)?.1, server.owner.node);
         check_findings(&findings, "start the server, and remove them with DEL")?;
         let (index, later) = (server.applied.index, server.last().1.0 - server.applied.index.0);
         output::print_line(format_args!(
@@ -130,6 +132,18 @@ fn verify_path(path: &Path) -> Result<(), Failure> {
         )));
     }
     report_backup(&verify_backup(path)?)
+}
+
+/// Warns if the server `own` stopped during a mismatch, which no checksum reveals.
+pub(super) fn warn_of_mismatch(members: &Members, own: NodeId) {
+    let Some(mismatch) = members.mismatch() else { return };
+    let finding = match mismatch.suspects.contains(&own) {
+        true => "this server's data has diverged from the other servers' data, and may be wrong".to_string(),
+        false => {
+            format!("this server's data differs from the data on {}", name_all("server", &mismatch.suspects))
+        }
+    };
+    output::print_warning(format_args!("{finding}: see docs/operations/divergence.md"));
 }
 
 /// Verifies a temporary copy of a stream, because a backup is read twice.

@@ -21,7 +21,9 @@ use pontoon_storage::{
     new_cluster::{self, Target},
 };
 
-use super::directories::{OLD_CLUSTER_WARNING, OLD_SHARD_WARNING, may_have_split, print_next_step};
+use super::directories::{
+    OLD_CLUSTER_WARNING, OLD_SHARD_WARNING, may_have_split, print_next_step, warn_of_mismatch,
+};
 use crate::{
     args::{InspectArgs, RecoverArgs},
     process::threads,
@@ -56,13 +58,14 @@ pub fn run(args: RecoverArgs) -> Result<(), Failure> {
             utc(unix_ms / 1000)
         ));
     }
+    let (membership, members) = survivor.members().map_err(Failure::new)?;
+    warn_of_mismatch(&members, survivor.owner.node);
     if !args.accept_loss {
         return Err(Failure::new(
             "nothing was done, because recovery loses any later writes that reached only the lost servers: \
              start a majority of the old servers instead, or add --accept-loss",
         ));
     }
-    let (membership, members) = survivor.members().map_err(Failure::new)?;
     let (own, (term, index)) = (survivor.owner.node, survivor.last());
     check_majority_is_gone(&membership, &members, own)?;
     if members.limits.cluster_mode == ClusterMode::Strict && args.slots.is_none() {
@@ -127,6 +130,7 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
         let line = format!("member      {node}  {role}{leaving}  {}", member.addresses.peer);
         output::print_line(line.trim_end());
     }
+    warn_of_mismatch(&members, server.owner.node);
     Ok(())
 }
 
