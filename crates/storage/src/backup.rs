@@ -95,9 +95,11 @@ pub enum Error {
     /// The file continues past the end of the snapshot.
     #[error("it has unexpected trailing data: use another backup")]
     Trailing,
-    /// The checksums match, but cluster-wide records are corrupt.
-    #[error("its contents are corrupt: use another backup ({0})")]
-    State(#[from] StoreError),
+    /// The checksums match, but cluster-wide records are corrupt or have an unreleased format.
+    #[error(
+        "its checksums match, but this build can't read it: use the build that wrote it, or another backup ({0})"
+    )]
+    State(#[source] StoreError),
     /// The file couldn't be opened or read.
     #[error("read failed: check the path and permissions ({0})")]
     Io(io::Error),
@@ -110,6 +112,15 @@ impl From<SnapshotError> for Error {
                 Error::Unsupported(format!("its {error}: use the version of Pontoon that wrote it"))
             }
             error => Error::Corrupt(error),
+        }
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(error: StoreError) -> Error {
+        match error {
+            StoreError::Unsupported(reason) => Error::Unsupported(reason),
+            error => Error::State(error),
         }
     }
 }

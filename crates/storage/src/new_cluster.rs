@@ -237,7 +237,7 @@ fn last_unix_ms(machine: &Machine<StateStore>) -> Result<u64, StoreError> {
 
 fn blame_backup(error: StoreError) -> Error {
     match error {
-        StoreError::Corrupt(_) => Error::Backup(error.into()),
+        StoreError::Corrupt(_) | StoreError::Unsupported(_) => Error::Backup(error.into()),
         error => error.into(),
     }
 }

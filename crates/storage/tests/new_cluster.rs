@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Command, ConfState, DirectoryId, Index, Levels, Machine, NodeId, SnapshotWriter, Term,
+    Applied, Command, ConfState, DirectoryId, Index, Levels, Machine, MemStore, NodeId, SnapshotWriter, Term,
     state_hash,
 };
 use pontoon_storage::{
@@ -238,4 +238,23 @@ fn a_server_without_its_first_snapshot_is_not_recovered() {
     assert!(standby.members().expect("the state is readable").1.is_empty());
     let result = new_cluster::recover(standby, None, None, Target::Empty(&new), GROUP);
     assert!(matches!(result, Err(new_cluster::Error::NoData)), "{result:?}");
+}
+
+#[test]
+fn a_backup_of_a_development_build_is_not_corrupt() {
+    let directory = Directory::new();
+    let file = directory.join("backup");
+    let mut server = start_member(&directory.join("old"));
+    fill(&mut server, 1);
+    let mut state = back_up(&mut server, &file);
+    // An index definition in the first, unreleased format.
+    state.insert(Bytes::from_static(b"\x06\x20index"), Bytes::from_static(&[1]));
+    let mut bytes = BackupReader::new(fs::File::open(&file).unwrap(), GROUP).unwrap().header().to_bytes();
+    let mut snapshot = SnapshotWriter::new(MemStore::from_pairs(state).unwrap(), GROUP).unwrap();
+    while let Some(block) = snapshot.next_block().unwrap() {
+        bytes.extend(block);
+    }
+    fs::write(&file, bytes).unwrap();
+    let verified = backup::verify(&fs::File::open(&file).unwrap(), GROUP, &|_| ());
+    assert!(matches!(verified, Err(backup::Error::Unsupported(_))), "{verified:?}");
 }
