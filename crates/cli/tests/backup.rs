@@ -162,6 +162,12 @@ fn a_restored_cluster_is_distinguishable_from_the_old_one() {
         status.stdout.contains("belong to different clusters").then_some(status.code)
     };
     assert_eq!(eventually(notices), Some(1));
+    let doctor = run(&["doctor", "--servers", &both]);
+    doctor.expect(1, &[&format!(":{} has the newer cluster", restored.port)]);
+    restored.stop();
+    let seen = succeed(&["inspect", data.to_str().unwrap()]);
+    let new_id = seen.lines().find_map(|line| line.strip_prefix("cluster id  ")).expect("an id");
+    doctor.expect(1, &[new_id, &cluster.raft_info(1).unwrap()["raft_cluster_id"]]);
 }
 
 #[test]

@@ -12,10 +12,12 @@ use pontoon_cli_support::{
         access::Access,
         client::Unanswered,
         connection::ConnectionError,
-        info::{HEALTH, Row, answers, ask_each},
+        info::{HEALTH, Row, answers, ask_all, ask_each},
     },
     terminal::failure::Failure,
 };
+
+use super::status::conflict;
 
 /// Time limit for a diagnosis or a verdict. A server may wait a second for its leader.
 pub const TIMEOUT: Duration = Duration::from_secs(4);
@@ -28,7 +30,9 @@ pub fn examine(given: &[String], access: &Access, timeout: Duration) -> Result<D
     let clusters: BTreeSet<_> =
         answers(&rows).filter_map(|(_, diagnosis)| diagnosis.cluster_id.clone()).collect();
     if clusters.len() > 1 {
-        return Err(Failure::new("the given servers belong to different clusters: see `pontoon status`"));
+        let conflict = conflict(&ask_all(given.to_vec(), access));
+        let conflict = conflict.as_deref().unwrap_or("the given servers belong to different clusters");
+        return Err(Failure::new(format_args!("{conflict}. To examine one of them, add --cluster-id")));
     }
     let members = witnesses(&rows).first().map(|best| best.members.clone()).unwrap_or_default();
     let others = ask(unasked(&members, &rows, |diagnosis| diagnosis.server));

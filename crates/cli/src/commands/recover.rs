@@ -120,6 +120,9 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
     }
     // This applies entries, so it may stop where the server did. The lines above are still needed.
     let (membership, members) = server.members().map_err(Failure::new)?;
+    if let Some(id) = members.cluster.id {
+        output::print_line(format_args!("cluster id  {id}"));
+    }
     for (node, member) in members.iter() {
         let role = match membership.voters.contains(&node) {
             true => "voter",

@@ -181,11 +181,23 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
             || in_one_shard && one.initial_members != two.initial_members
             || in_one_shard && one.node_id == two.node_id && one.directory_id != two.directory_id
     };
-    let ((one, _), (two, _)) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
-    Some(format!(
-        "{one} and {two} belong to different clusters: keep the one with your data, and join the other \
-         server to it with an empty data directory"
-    ))
+    let (one, two) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
+    let ids = [one, two].map(|(_, status)| status.cluster_id.as_deref().unwrap_or("unknown")).join(" and ");
+    let mut text = format!("{} and {} belong to different clusters, with the ids {ids}. ", one.0, two.0);
+    for ((server, new), (_, old)) in [(one, two), (two, one)] {
+        if succeeds(new, old) {
+            text += &format!("{server} has the newer cluster, which comes from a recovery or restore. ");
+        }
+    }
+    Some(text + "Keep the one with your data, and join the other server to it with an empty data directory")
+}
+
+/// Whether `new` looks like a recovery or restore of `old`. Both keep the cluster's name, and give
+/// the only initial member a higher id than all earlier ones.
+fn succeeds(new: &ServerStatus, old: &ServerStatus) -> bool {
+    new.cluster_name == old.cluster_name
+        && new.slots.shard() == old.slots.shard()
+        && matches!(new.initial_members[..], [only] if old.initial_members.iter().all(|id| *id < only))
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use crate::{
     codec::Encoding,
     data::{overlay::Overlay, reaper, slots::Placement, subscriptions::SubscribingServers},
     store::layout::{
-        APPLIED_KEY, CONSISTENCY, FORMER_MEMBERS, IMPORT, LATEST_CALLS, MEMBER, SETTING, SHARD, SLOTS, SPLIT,
-        SYSTEM,
+        APPLIED_KEY, CLUSTER, CONSISTENCY, FORMER_MEMBERS, IMPORT, LATEST_CALLS, MEMBER, SETTING, SHARD,
+        SLOTS, SPLIT, SYSTEM,
     },
 };
 
@@ -134,7 +134,9 @@ pub fn members_after(
     entries: &[Entry],
 ) -> Result<(ConfState, Arc<Members>), StoreError> {
     let mut records = Vec::new();
-    for kind in [FORMER_MEMBERS, MEMBER, SETTING, IMPORT, SLOTS, SPLIT, SHARD, LATEST_CALLS, CONSISTENCY] {
+    for kind in
+        [FORMER_MEMBERS, MEMBER, SETTING, CLUSTER, IMPORT, SLOTS, SPLIT, SHARD, LATEST_CALLS, CONSISTENCY]
+    {
         state.scan(&[SYSTEM, kind], &[SYSTEM, kind + 1], &mut |key, record| {
             records.push((key, record));
             true

@@ -33,7 +33,9 @@ pub(super) fn servers(rows: &[Row]) -> String {
     // A server that has just started may not know the current feature level. The server that has
     // applied the most entries does.
     let Some(newest) = statuses().max_by_key(|status| status.applied_index) else { return text };
-    if let Some(id) = &newest.cluster_id {
+    if let Some(id) = &newest.cluster_id
+        && conflict(rows).is_none()
+    {
         text.push_str(&format!("cluster id {id}, "));
     }
     text + &feature_level(newest) + "\n"
