@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
 
 use parking_lot::Mutex;
 use pontoon_connection::reply::Outcome;
-use pontoon_kv::registry::{self, BATCH, READONLY, Spec, WRITE};
+use pontoon_kv::registry::{self, ADMIN, BATCH, Categories, READONLY, Spec, WRITE};
 
 use super::{Counter, Histogram, Times};
 
@@ -177,7 +177,11 @@ impl CommandTotals {
 
 impl Calls {
     fn none(spec: &Spec) -> Calls {
+        let is_upkeep =
+            spec.is_in(Categories::CONNECTION) || spec.has(ADMIN) && !spec.is_in(Categories::KEYSPACE);
         let kind = match () {
+            // Archivers and proxies report progress and renew sessions even in an idle cluster.
+            () if is_upkeep => CommandKind::Other,
             // `EXEC` may execute writes, and its time includes theirs.
             () if spec.has(WRITE | BATCH) => CommandKind::Write,
             () if spec.has(READONLY) => CommandKind::Read,
@@ -212,6 +216,14 @@ mod tests {
         let errors = totals(&counters).errors;
         assert_eq!((errors.len(), errors["ERR"]), (ERROR_CODES_MAX, 2));
         assert_eq!(errors.values().sum::<u64>(), 1_003);
+    }
+
+    #[test]
+    fn only_commands_on_data_count_as_writes() {
+        let kind = |class| Calls::none(&Spec::of_server("name", 1, class)).kind;
+        let write = registry::class(&[WRITE]);
+        assert_eq!([write.and(ADMIN), write.of(Categories::CONNECTION)].map(kind), [CommandKind::Other; 2]);
+        assert_eq!([write, write.and(ADMIN).of(Categories::KEYSPACE)].map(kind), [CommandKind::Write; 2]);
     }
 
     #[test]
