@@ -122,8 +122,10 @@ pub enum Cause {
     SmallVectorCache,
     /// The size limits of the databases add up to more than a third of a server's disk.
     SmallDisk,
-    /// The server's client-facing TLS certificate expires soon.
+    /// The client-facing TLS certificate of a server or a proxy expires soon.
     ExpiringCertificate,
+    /// A server or a proxy can't use its changed TLS or password files.
+    FailedReload,
     /// The TLS certificate of a proxy, an archiver or another client expires soon.
     ExpiringClientCertificate,
     /// The server's TLS certificate doesn't cover the address that it advertises to clients.

@@ -228,12 +228,18 @@ pub enum Eviction {
 }
 
 /// A proxy, as one server sees it. Each proxy keeps a connection to every server.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proxy {
     /// The proxy's host name and its address for clients, such as `web-1/127.0.0.1:6379`.
     pub name: String,
     /// Whether the proxy sends its new clients to this server.
     pub is_route: bool,
+    /// Unix time in seconds at which the TLS certificate of the proxy's port expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_expiry_s: Option<u64>,
+    /// Whether the proxy can't load a changed TLS or password file, or its new password is wrong.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unusable_credentials: bool,
 }
 
 /// A running archiver, as it announces itself to every server with `PONTOON ARCHIVED BY`.

@@ -13,7 +13,9 @@ use pontoon_net::tls;
 use pontoon_resp::Reply;
 use rustls::{ClientConnection, StreamOwned};
 
-use crate::support::{Cluster, free_port, http_get, proxy::Proxy, wait_until, write_certificate};
+use crate::support::{
+    Cluster, Ended, free_port, http_get, pontoon, proxy::Proxy, wait_until, write_certificate,
+};
 
 type Client = StreamOwned<ClientConnection, TcpStream>;
 
@@ -92,4 +94,23 @@ fn a_proxy_is_ready_only_while_it_should_get_new_clients() {
     proxy.process.signal(Signal::SIGTERM);
     wait_until("the proxy leaves", || http_get(admin, "/readyz") == (503, "this proxy is stopping\n".into()));
     assert_eq!(proxy.connect().ask("INCR counter"), Reply::Integer(1));
+}
+
+#[test]
+fn the_doctor_reports_credentials_that_will_fail_later() {
+    let cluster = Cluster::start(1, &[]);
+    let mut admin = cluster.connect(cluster.await_leader());
+    assert_eq!(admin.ask("ACL SETUSER proxy on >right +@all"), Reply::Ok);
+    let [certificate, key, password] =
+        ["localhost.pem", "localhost.key", "password"].map(|name| cluster.path(name).display().to_string());
+    Ended::of(pontoon(&["cert", "localhost", "--days", "1"]).current_dir(cluster.path(""))).expect(0, &[]);
+    fs::write(&password, "right").unwrap();
+    let files = ["--listen-cert-file", &certificate, "--listen-key-file", &key];
+    let _proxy = Proxy::start(&cluster, &[files, ["--user", "proxy", "--password-file", &password]].concat());
+    let says = |text| cluster.run(&["doctor"]).stdout.contains(text);
+    wait_until("the expiry", || says("The TLS certificate of the proxy"));
+    for (contents, is_unusable) in [("", true), ("right", false), ("wrong", true), ("right", false)] {
+        fs::write(&password, contents).unwrap();
+        wait_until(contents, || says("can't use its changed TLS or password files") == is_unusable);
+    }
 }

@@ -77,6 +77,9 @@ pub enum Control {
         /// Whether the request has padding. If so, the padding is the reply's fourth element.
         is_padded: bool,
     },
+    /// `PROXY CREDENTIALS expiry is-unusable`: informs the doctor. The proxy ignores the reply,
+    /// which is an error in version 0.1.0.
+    Credentials(CredentialStatus),
     /// A request for a protocol version that this server doesn't support.
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
@@ -101,6 +104,15 @@ pub struct Announcement {
     pub name: String,
     /// Whether the proxy's new links go to this server.
     pub is_route: bool,
+}
+
+/// The state of a proxy's certificates and password. A connection starts with the default.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CredentialStatus {
+    /// Unix time in seconds at which the certificate of the proxy's port expires, or 0 without TLS.
+    pub expiry_s: u64,
+    /// Whether a changed file can't be loaded, or holds a password that the servers reject.
+    pub is_unusable: bool,
 }
 
 /// The reply to `PROXY BEGIN`: `+OK member` or `+ANONYMOUS member`.
@@ -163,6 +175,10 @@ impl Control {
                     is_padded: !padding.is_empty(),
                 }
             }
+            (b"CREDENTIALS", [expiry, is_unusable]) => Control::Credentials(CredentialStatus {
+                expiry_s: number(expiry)?,
+                is_unusable: is_unusable == "1",
+            }),
             (b"STREAMS", [_]) => Control::Streams,
             (b"STATE", []) => Control::State,
             (b"ABORT", []) => Control::Abort,

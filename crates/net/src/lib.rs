@@ -15,6 +15,6 @@ pub mod tls;
 mod transport;
 pub mod unauthenticated;
 
-pub use reload::{Load, Reloaded};
+pub use reload::{Load, Reloaded, has_failed_reload};
 pub use socket::set_client_options;
 pub use transport::{Stream, Streams, Transport};

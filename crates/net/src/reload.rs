@@ -8,6 +8,7 @@ use std::{
     fs::File,
     io::{self, Read, Write},
     path::PathBuf,
+    sync::atomic::{AtomicUsize, Ordering},
     thread,
     time::Duration,
 };
@@ -20,6 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Only this much of each file is compared. A bundle of all public CAs takes a quarter of it.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Number of live [`Failure`]s.
+static FAILURES: AtomicUsize = AtomicUsize::new(0);
+
+/// Whether any [`Reloaded`] value in this process has unusable files, so that a restart may fail.
+pub fn has_failed_reload() -> bool {
+    FAILURES.load(Ordering::Relaxed) > 0
+}
 
 /// A value that is loaded again within a second after one of its files changes. Clones share the
 /// value, and `From` creates one that never changes.
@@ -53,7 +62,7 @@ impl<T: Clone + Send + Sync + 'static> Reloaded<T> {
             return load(Load::First).map(Reloaded::from);
         }
         // The files are read before each load, so a change during the load causes another one.
-        let watch = Watch { seen: contents(&files), has_failed: false, files, load };
+        let watch = Watch { seen: contents(&files), failure: None, files, load };
         let (value, receiver) = watch::channel((watch.load)(Load::First)?);
         if let Err(error) = spawn_without_signals(move || watch.run(subject, &value)) {
             warn(subject, &error.to_string());
@@ -96,11 +105,27 @@ impl<T> fmt::Debug for Reloaded<T> {
     }
 }
 
+/// Makes [`has_failed_reload`] true until it's dropped.
+struct Failure;
+
+impl Failure {
+    fn new() -> Failure {
+        FAILURES.fetch_add(1, Ordering::Relaxed);
+        Failure
+    }
+}
+
+impl Drop for Failure {
+    fn drop(&mut self) {
+        FAILURES.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 struct Watch<F> {
     files: Vec<PathBuf>,
     seen: Vec<Option<Vec<u8>>>,
-    /// Whether loading `seen` has failed.
-    has_failed: bool,
+    /// Set if loading `seen` has failed.
+    failure: Option<Failure>,
     load: F,
 }
 
@@ -127,7 +152,7 @@ impl<T, E: Display, F: Fn(Load) -> Result<T, E>> Watch<F> {
     fn poll(&mut self) -> Option<Result<T, String>> {
         let current = contents(&self.files);
         let has_changed = current != self.seen;
-        if !has_changed && !self.has_failed {
+        if !has_changed && self.failure.is_none() {
             return None;
         }
         self.seen = current;
@@ -138,7 +163,7 @@ impl<T, E: Display, F: Fn(Load) -> Result<T, E>> Watch<F> {
             Some(at) => Err(format!("{} is empty", self.files[at].display())),
             None => (self.load)(Load::Replacement).map_err(|error| error.to_string()),
         };
-        self.has_failed = loaded.is_err();
+        self.failure = loaded.is_err().then(Failure::new);
         (has_changed || loaded.is_ok()).then_some(loaded)
     }
 }
@@ -184,7 +209,7 @@ mod tests {
         let file = directory.path().join("password");
         let files = vec![file.clone()];
         let mut watch =
-            Watch { seen: contents(&files), has_failed: false, files, load: |_| fs::read_to_string(&file) };
+            Watch { seen: contents(&files), failure: None, files, load: |_| fs::read_to_string(&file) };
         for (bytes, loaded) in
             [(&b"a"[..], Some("a")), (b"", None), (b"\n", None), (b"\xff", None), (b"b", Some("b"))]
         {

@@ -2,6 +2,7 @@
 
 mod admin;
 mod client;
+mod credentials;
 mod handshake;
 mod listener;
 mod memory;
@@ -245,6 +246,7 @@ impl Proxy {
         let (mut transport, mut close) = (Transport::new(self.settings.clerk.clone()), pin!(close));
         let mut is_closing = false;
         spawn_local(self.clone().log_problems());
+        spawn_local(credentials::watch(self.clone()));
         loop {
             let wake_at = self.router.borrow().wake_at();
             let inputs = tokio::select! {

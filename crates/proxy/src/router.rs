@@ -15,6 +15,7 @@ use pontoon_clerk::{
     ClerkOptions,
     machine::{Endpoint, Input, Output},
 };
+use pontoon_connection::protocol::CredentialStatus;
 use pontoon_kv::{Seq, SessionId};
 use pontoon_resp::cluster::{Pins, ShardId, Shards, Slot};
 use tracing::{info, warn};
@@ -256,6 +257,11 @@ impl Router {
     /// Asks for a step, as when a relay has begun to wait for a session.
     pub(crate) fn ask_for_step(&mut self) {
         self.tick_at = Duration::ZERO;
+    }
+
+    /// Keeps shard 0's servers informed, for the doctor. Call this regularly.
+    pub(crate) fn report_credentials(&mut self, status: CredentialStatus) {
+        self.lowest.report_credentials(status);
     }
 
     pub(crate) fn cluster_id(&self) -> Option<&str> {

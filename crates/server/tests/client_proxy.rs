@@ -81,7 +81,7 @@ async fn a_server_lists_each_proxy_once() {
     let proxies = [("web1", true), ("web2", false)];
     assert_eq!(
         server.service.proxies(),
-        proxies.map(|(name, is_route)| Proxy { name: name.into(), is_route })
+        proxies.map(|(name, is_route)| Proxy { name: name.into(), is_route, ..Proxy::default() })
     );
 }
 

@@ -109,7 +109,7 @@ settings! {
         /// read and change the data.
         insecure: bool;
         /// PEM file containing this server's certificate chain. TLS then becomes required for
-        /// remote clients and optional for local clients. The file is reloaded within ten seconds
+        /// remote clients and optional for local clients. The file is reloaded within a second
         /// of a change.
         tls_cert_file: Option<PathBuf> { value_name = "FILE" };
         /// PEM file containing the certificate's private key.

@@ -22,7 +22,9 @@ use pontoon_clerk::{
     ClerkOptions, Reply,
     machine::{ConnectionId, Event, Input, Pool, Verdict, WireRequest},
 };
-use pontoon_connection::protocol::{Announcement, ApplyState, Notice, PROXY, Role, UnknownNotice};
+use pontoon_connection::protocol::{
+    Announcement, ApplyState, CredentialStatus, Notice, PROXY, Role, UnknownNotice,
+};
 use pontoon_kv::{Seq, SessionId};
 use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
 use tracing::warn;
@@ -92,6 +94,7 @@ pub(crate) struct Shard {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Heartbeat,
+    Credentials,
     Session(Call),
 }
 
@@ -227,6 +230,18 @@ impl Shard {
         self.session_refusal.is_some()
     }
 
+    /// Sends `status` on each connection that doesn't have it yet.
+    pub(super) fn report_credentials(&mut self, status: CredentialStatus) {
+        for (connection, probe) in &mut self.probes {
+            if probe.credentials != status && self.pool.is_ready(*connection) {
+                probe.credentials = status;
+                let is_unusable = if status.is_unusable { "1" } else { "0" };
+                let request = control(&["CREDENTIALS", &status.expiry_s.to_string(), is_unusable]);
+                self.pool.send(*connection, Purpose::Credentials, request);
+            }
+        }
+    }
+
     fn send_heartbeats(&mut self, proxy_name: &str, now: Duration) {
         let has_doubt =
             self.routes.is_empty() || self.routes.iter().any(Route::is_in_doubt) || self.choice.is_pending();
@@ -290,6 +305,7 @@ impl Shard {
                 probe.opening -= usize::from(call == Call::Open);
                 self.on_call_reply(call, value, now, counts);
             }
+            Event::Reply { request: Purpose::Credentials, .. } => {}
             Event::Push(connection, elements) => {
                 let probe = self.probes.entry(connection).or_default();
                 match elements.get(1).and_then(Notice::of_array) {

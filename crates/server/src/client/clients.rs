@@ -14,7 +14,10 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_admin::Proxy;
-use pontoon_connection::{notify::Mailbox, protocol::Announcement};
+use pontoon_connection::{
+    notify::Mailbox,
+    protocol::{Announcement, CredentialStatus},
+};
 use pontoon_kv::Database;
 use pontoon_resp::{Protocol, Reply};
 use tokio::{
@@ -67,6 +70,8 @@ pub(crate) struct Labels {
     pub(crate) library_version: Bytes,
     /// `PROXY PING`
     pub(crate) proxy: Option<Announcement>,
+    /// `PROXY CREDENTIALS`
+    pub(crate) proxy_credentials: CredentialStatus,
 }
 
 /// State of a connection after its latest requests, for `CLIENT LIST`.
@@ -163,10 +168,16 @@ impl Clients {
         for client in self.list() {
             let Some(Announcement { name, is_route }) = client.labels().proxy.clone() else { continue };
             if client.activity.lock().at.elapsed() < ANNOUNCEMENT_TTL {
-                *proxies.entry(name).or_default() |= is_route;
+                let CredentialStatus { expiry_s, is_unusable } = client.labels().proxy_credentials;
+                let proxy = proxies.entry(name.clone()).or_insert(Proxy { name, ..Proxy::default() });
+                proxy.is_route |= is_route;
+                proxy.has_unusable_credentials |= is_unusable;
+                if expiry_s > 0 {
+                    proxy.certificate_expiry_s = Some(expiry_s);
+                }
             }
         }
-        proxies.into_iter().map(|(name, is_route)| Proxy { name, is_route }).collect()
+        proxies.into_values().collect()
     }
 
     /// Makes a client's connection close, and removes the client from the list.

@@ -79,6 +79,8 @@ impl Case<'_> {
             found.extend(limits::refusals(self));
             found.extend(latest.members.keys().filter_map(|server| limits::runaway_write(self, *server)));
             found.extend(certificates::expiring_of_client(latest));
+            found.extend(certificates::expiring_of_proxy(latest));
+            found.extend(certificates::failed_reload_of_proxy(latest));
             for &server in latest.members.keys() {
                 found.extend(Patient { case: self, server, latest }.examine());
             }
@@ -208,6 +210,7 @@ impl Patient<'_> {
             Patient::filling_disk,
             Patient::expiring_certificate,
             Patient::certificate_mismatch,
+            Patient::failed_reload,
         ];
         let links = self
             .latest

@@ -74,6 +74,9 @@ pub(crate) struct Sample {
     /// Whether that certificate is invalid for `address`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_certificate_mismatch: bool,
+    /// Whether a changed TLS or password file is unusable.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_failed_reload: bool,
     /// Seconds until the first client certificate expires, and that client's IP address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) client_certificate: Option<(u64, String)>,

@@ -127,6 +127,7 @@ impl Sampler {
             corrupt_keys: core.corrupt_keys().count() as u64,
             limits: limits(core),
             has_certificate_mismatch: port.has_certificate_mismatch,
+            has_failed_reload: pontoon_net::has_failed_reload(),
             certificate_left_s: port.certificate_expiry.map(left_s),
             client_certificate: port.first_client_expiry.map(|(time, ip)| (left_s(time), ip.to_string())),
             predecessor: core.metrics().predecessors.names().pop(),

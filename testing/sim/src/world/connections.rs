@@ -189,6 +189,7 @@ impl State {
             Control::Requeue(grant, session, seq) => {
                 return requeue(Credentials { grant: Some(grant), ..Credentials::DEFAULT }, session, seq);
             }
+            Control::Credentials(_) => unreachable!("a simulated proxy has no files"),
             Control::Streams => unreachable!("a simulated transport needs no handshake"),
             Control::OtherVersion(_) => unreachable!("there's one version"),
             Control::Discard => self.transaction = Transaction::default(),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pontoon_clerk::{Reply, machine::Endpoint};
-use pontoon_connection::protocol::{ApplyState, Condition, Role, Status};
+use pontoon_connection::protocol::{ApplyState, Condition, CredentialStatus, Role, Status};
 use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::ErrorCode;
 
@@ -34,6 +34,8 @@ pub(super) struct Probe {
     /// The server's latest status, and the time of its arrival.
     pub(super) status: Option<(Status, Duration)>,
     pub(super) served: Option<Served>,
+    /// The status that the proxy last reported on this connection.
+    pub(super) credentials: CredentialStatus,
     /// The error of the latest heartbeat.
     pub(super) error: Option<String>,
     /// Number of unanswered calls about sessions.

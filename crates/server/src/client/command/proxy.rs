@@ -48,6 +48,10 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             state.is_router = true;
             ping(&state.service.limits(), state.service.core.members().slots, is_padded)
         }
+        Control::Credentials(status) => {
+            state.client.labels().proxy_credentials = status;
+            Action::Reply(Reply::Ok)
+        }
         Control::Open(grant) => {
             let user = state.user.as_ref().ok_or(Reject::NoAuth)?;
             check_permissions(user, &["SESSION".into(), "OPEN".into()])?;

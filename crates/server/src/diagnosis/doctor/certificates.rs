@@ -1,4 +1,4 @@
-//! Rules for the TLS certificates of servers and their clients.
+//! Rules for the TLS certificates and password files of servers, proxies and clients.
 
 use std::time::Duration;
 
@@ -20,6 +20,17 @@ impl Patient<'_> {
         Some(self.problem(Cause::CertificateMismatch, text, command, None))
     }
 
+    pub(super) fn failed_reload(&self) -> Option<Problem> {
+        let sample = self.latest.get(self.server).filter(|sample| sample.has_failed_reload)?;
+        let text = format!(
+            "Server {} can't load its changed TLS or password files, so it may not start again: see its \
+             log, and fix them",
+            self.server
+        );
+        let command = sample.platform.search_command(&sample.address, "reload");
+        Some(self.problem(Cause::FailedReload, text, &command, None))
+    }
+
     pub(super) fn expiring_certificate(&self) -> Option<Problem> {
         let state = imminent_expiry(self.latest.get(self.server)?.certificate_left_s?)?;
         let text = format!("The TLS certificate on server {} {state}: renew it", self.server);
@@ -36,6 +47,30 @@ pub(super) fn expiring_of_client(latest: &Frame) -> Option<Problem> {
         imminent_expiry(*left_s)?
     );
     Some(Problem::new(Cause::ExpiringClientCertificate, sentence, SHOW_EXPIRY))
+}
+
+/// Reports the proxy whose client-facing certificate expires first.
+pub(super) fn expiring_of_proxy(latest: &Frame) -> Option<Problem> {
+    let certificates = latest.samples().flat_map(|sample| {
+        sample.proxies.iter().filter_map(|proxy| {
+            Some((proxy.certificate_expiry_s?.saturating_sub(sample.clock_ms / 1000), &proxy.name))
+        })
+    });
+    let (left_s, name) = certificates.min()?;
+    let sentence = format!("The TLS certificate of the proxy {name} {}: renew it.", imminent_expiry(left_s)?);
+    Some(Problem::new(Cause::ExpiringCertificate, sentence, SHOW_EXPIRY))
+}
+
+/// Reports the first proxy with unusable files. Many sidecars may share the same ones.
+pub(super) fn failed_reload_of_proxy(latest: &Frame) -> Option<Problem> {
+    let proxy =
+        latest.samples().flat_map(|sample| &sample.proxies).find(|proxy| proxy.has_unusable_credentials)?;
+    let sentence = format!(
+        "The proxy {} can't use its changed TLS or password files, so it may fail after a restart or \
+         failover: see its log, and fix them.",
+        proxy.name
+    );
+    Some(Problem::new(Cause::FailedReload, sentence, "grep reload PROXY_LOG"))
 }
 
 fn imminent_expiry(left_s: u64) -> Option<String> {

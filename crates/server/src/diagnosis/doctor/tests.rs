@@ -59,7 +59,8 @@ fn advice(frames: &[Arc<Frame>]) -> Vec<String> {
 #[test]
 fn each_fault_is_attributed_to_the_right_server_only() {
     type Fault = fn(&mut Sample);
-    let faults: [(Cause, Fault); 9] = [
+    let faults: [(Cause, Fault); 10] = [
+        (Cause::FailedReload, |sample| sample.has_failed_reload = true),
         (Cause::LowMemoryLimit, |sample| {
             (sample.usable_memory_bytes, sample.needed_memory_bytes) = (1 << 30, 2 << 30)
         }),
