@@ -6,12 +6,16 @@
 pub mod tools;
 
 use std::{
+    env,
     io::{Write, stderr},
+    path::PathBuf,
     process::abort,
     sync::mpsc::{RecvTimeoutError, Sender, channel},
     thread,
     time::Duration,
 };
+
+use nix::sys::statvfs::statvfs;
 
 /// Time limit for a test, or for each [step](Watchdog::reset) of a long one.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -53,11 +57,26 @@ impl Watchdog {
     }
 }
 
+/// Returns a parent for temporary directories: `/dev/shm` if it has `free_bytes_min` left, or else
+/// the usual one. Allow for all tests that run in parallel. A default container has only 64 MB.
+pub fn fast_temp_dir(free_bytes_min: u64) -> PathBuf {
+    const MEMORY: &str = "/dev/shm";
+    let has_room = statvfs(MEMORY).is_ok_and(|memory| {
+        u128::from(memory.blocks_available()) * u128::from(memory.fragment_size()) >= free_bytes_min.into()
+    });
+    if has_room { MEMORY.into() } else { env::temp_dir() }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::{env, process::Command};
+    use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn shared_memory_without_room_is_not_used() {
+        assert_eq!(fast_temp_dir(u64::MAX), env::temp_dir());
+    }
 
     #[test]
     fn a_hung_test_is_reported_and_killed() {

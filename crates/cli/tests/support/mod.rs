@@ -18,8 +18,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use nix::sys::statvfs::statvfs;
 use pontoon_swarm::short_or_long;
+use pontoon_watchdog::fast_temp_dir;
 use rand_xoshiro::{
     Xoshiro256StarStar,
     rand_core::{Rng, SeedableRng},
@@ -66,12 +66,8 @@ impl Drop for SetOnDrop<'_> {
 /// Creates a directory for servers' data. A killed process loses nothing from the page cache, so a
 /// real disk would only make the tests wait. Their long forms use one anyway.
 pub fn data_directory() -> TempDir {
-    const MEMORY: &str = "/dev/shm";
-    let has_room = statvfs(MEMORY).is_ok_and(|memory| {
-        u128::from(memory.blocks_available()) * u128::from(memory.fragment_size()) > 6 << 30
-    });
-    let is_in_memory = short_or_long(has_room, false) && env::var_os("TMPDIR").is_none();
-    if is_in_memory { tempfile::tempdir_in(MEMORY) } else { tempfile::tempdir() }.unwrap()
+    let may_use_memory = short_or_long(true, false) && env::var_os("TMPDIR").is_none();
+    tempfile::tempdir_in(if may_use_memory { fast_temp_dir(6 << 30) } else { env::temp_dir() }).unwrap()
 }
 
 /// Writes a self-signed certificate for `host`, and its key. Returns the paths of both files.

@@ -16,9 +16,10 @@ impl Directory {
         Directory::from(tempfile::tempdir().expect("a directory"))
     }
 
-    /// An in-memory directory, where available, for tests with thousands of syncs.
+    /// An in-memory directory, if there is room, for tests with thousands of syncs.
     pub fn in_memory() -> Directory {
-        tempfile::tempdir_in("/dev/shm").map_or_else(|_| Directory::new(), Directory::from)
+        tempfile::tempdir_in(pontoon_watchdog::fast_temp_dir(2 << 30))
+            .map_or_else(|_| Directory::new(), Directory::from)
     }
 
     pub fn join(&self, name: &str) -> PathBuf {

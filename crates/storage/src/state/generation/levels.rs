@@ -81,7 +81,7 @@ mod tests {
     fn the_first_level_is_compacted_in_a_tree_of_any_shape() {
         pontoon_random::for_seeds(0..pontoon_random::scaled(100), |seed| {
             let mut rng = pontoon_random::Rng::new(seed);
-            let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+            let directory = tempfile::tempdir_in(pontoon_watchdog::fast_temp_dir(2 << 30)).unwrap();
             let seqno = SequenceNumberCounter::default();
             let tree = Config::new(directory.path(), seqno.clone(), Default::default()).open().unwrap();
             let lower_levels = (rng.within((1, 6)) as u8..=6).rev();
