@@ -1,6 +1,7 @@
 //! A write has separate budgets for time and memory, and its error names the one that it exceeds.
 
-use pontoon_kv::{Command, CommandError, FeatureLevel, Limits, Reply};
+use pontoon_kv::{Command, CommandError, FeatureLevel, Limits, Outcome, Reply};
+use pontoon_lua::sha1_hex;
 use pontoon_random::{Rng, for_seeds, scaled};
 
 use crate::common::*;
@@ -178,31 +179,40 @@ fn random_calls_cost_the_same_with_a_warm_or_cold_cache() {
     const SOURCES: u64 = 12;
     let load = |number: u64, rng: &mut Rng| {
         let unused = "k[1] = k[2] ".repeat(*rng.pick(&[0, 50, 2_000, 2_000, 70_000]));
-        let flags = rng.pick(&["", "'no-writes'"]);
         let library = format!(
-            "#!lua name=l{number}\nredis.register_function{{function_name = 'f{number}', flags = {{{flags}}}, \
+            "#!lua name=l{number}\nredis.register_function{{function_name = 'f{number}', flags = {{'no-writes'}}, \
              callback = function(k, a) local function _() {unused} end return a[1] + 1 end}}"
         );
         words(&["FUNCTION", "LOAD", "REPLACE", &library])
     };
+    let script = |number| format!("local x {} return ARGV[1] + 1", "x = 1 ".repeat(number as usize * 200));
+    // Draws a request, and says whether it must return 2.
     let draw = |rng: &mut Rng| {
         let (number, argument) = (rng.below(SOURCES), *rng.pick(&["1", "1", "1", "fails"]));
-        match rng.below(30) {
-            0 => command("SCRIPT FLUSH"),
-            1 => load(number, rng),
+        let call = match rng.below(30) {
+            0 => {
+                let loads = (0..SOURCES).map(|number| words(&["SCRIPT", "LOAD", &script(number)]));
+                return (Command::batch([vec![command("SCRIPT FLUSH")], loads.collect()].concat()), false);
+            }
+            1 => return (load(number, rng), false),
             2..6 => command(&format!("FCALL_RO f{number} 0 {argument}")),
-            6..12 => eval(&format!("{} return {argument}", "call = nil ".repeat(number as usize * 200))),
+            6..9 => words(&["EVAL", &script(number), "0", argument]),
+            9..18 => words(&["EVALSHA", &sha1_hex(script(number).as_bytes()), "0", argument]),
             _ => command(&format!("FCALL f{number} 0 {argument}")),
-        }
+        };
+        (call, argument == "1")
     };
     for_seeds(0..scaled(15), |seed| {
-        let (mut rng, mut group, mut seqs) = (Rng::new(seed), Group::new(), 1..);
+        let (mut rng, mut group, mut successes) = (Rng::new(seed), Group::new(), 0);
         for number in 0..SOURCES {
             assert_eq!(group.execute(load(number, &mut rng)), value(format!("l{number}")));
+            group.execute(words(&["SCRIPT", "LOAD", &script(number)]));
         }
-        let session = group.open_server();
-        for _ in 0..5 {
-            let calls = seqs.by_ref().take(40).map(|seq| plain(session, seq, draw(&mut rng)));
+        for _ in 0..10 {
+            // A full entry leaves a gap in its session, which would block all later requests.
+            let session = group.open_server();
+            let (calls, must_succeed): (Vec<_>, Vec<_>) = (0..40).map(|_| draw(&mut rng)).unzip();
+            let calls = (1..).zip(calls).map(|(seq, call)| plain(session, seq, call));
             let entries = [group.entry(&Vec::from_iter(calls))];
             let store = group.machine.store().clone();
             let warm = (group.machine.apply(&entries).unwrap(), group.machine.slow_steps());
@@ -211,7 +221,14 @@ fn random_calls_cost_the_same_with_a_warm_or_cold_cache() {
                 (machine.apply(&entries).unwrap(), machine.slow_steps())
             });
             assert_eq!(cold.join().unwrap(), warm);
+            for ((_, outcome), must_succeed) in warm.0.iter().zip(must_succeed) {
+                if let Outcome::Reply(reply) = outcome {
+                    assert_eq!(*reply == Reply::Integer(2), must_succeed, "{reply:?}");
+                    successes += u64::from(must_succeed);
+                }
+            }
         }
+        assert!(successes > 20, "only {successes} calls were executed");
     });
 }
 

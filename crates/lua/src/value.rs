@@ -78,6 +78,11 @@ pub trait Host {
     /// [`Stopped`] ends the script at once. The host knows the reason, such as a failed disk.
     fn call(&mut self, command: &[&[u8]], protocol: Protocol) -> Result<Value, Stopped>;
 
+    /// Receives the part of the script's cost that pays for work which a repeated call doesn't do,
+    /// just before the script starts. It's 0 for a source that can't be cached, and never depends
+    /// on whether the source was in the cache.
+    fn on_loaded(&mut self, _reusable_cost: u64) {}
+
     /// Receives the script's usage before each command, before each large allocation, and after
     /// about every 0.1 ms of computation. The calls come at the same points on all replicas. This
     /// method must not panic, because Lua's allocator calls it.

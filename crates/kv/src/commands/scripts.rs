@@ -158,22 +158,11 @@ pub(super) fn run_stored(
     function: Option<&Function>,
 ) -> Result<Reply, Failure> {
     with_interpreter(|interpreter| interpreter.share_source(text));
-    let reply = run(call, text, function)?;
-    // Only the replica that serves a read executes it, even if it's in the log.
-    if call.level() > crate::FeatureLevel::FIRST
-        && !call.spec().has(READONLY)
-        && !matches!(reply, Reply::Error(_))
-    {
-        let cost = with_interpreter(|interpreter| interpreter.cached_cost(text, function.is_some()));
-        if let Some(sources) = call.sources() {
-            sources.on_loaded(text, cost / budget::COST_PER_STEP);
-        }
-    }
-    Ok(reply)
+    run(call, text, function)
 }
 
 /// Runs a script, or a function of a library. `text` is the text of the script or library.
-fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> Result<Reply, Failure> {
+fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Reply, Failure> {
     let (keys, arguments) = split_arguments(&call.args()[1..])?;
     let bounds = bounds(call);
     call.read_all_values();
@@ -185,8 +174,16 @@ fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> Result<Repl
     let flags = function.map_or_else(|| Flags::of(text).unwrap_or_default(), |function| function.flags);
     let only_reads = call.spec().has(READONLY) || flags.no_writes();
     let (database, user) = (call.database(), call.user()?);
-    let mut host =
-        Data { account: Account::open(call), call, only_reads, user, compared: 0, database, failure: None };
+    let mut host = Data {
+        account: Account::open(call),
+        call,
+        only_reads,
+        user,
+        compared: 0,
+        reusable_cost: 0,
+        database,
+        failure: None,
+    };
     let (result, cost) = with_interpreter(|interpreter| {
         let result = match function {
             None => interpreter.run(&script, bounds, &mut host),
@@ -194,7 +191,7 @@ fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> Result<Repl
         };
         (result, interpreter.cost())
     });
-    let Data { failure, compared, mut account, .. } = host;
+    let Data { failure, compared, reusable_cost, mut account, .. } = host;
     let charged = account.charge(call, cost + compared);
     let reply = match result {
         Ok(value) => reply_of(value),
@@ -205,6 +202,14 @@ fn run(call: &mut Call, text: &[u8], function: Option<&Function>) -> Result<Repl
     };
     charged?;
     call.reserve(reply.bytes() as usize, 0)?;
+    // `EVAL` and a failing script hash their source, which the price of compiling covers.
+    if call.level() > crate::FeatureLevel::FIRST
+        && call.args()[0] != text
+        && !matches!(reply, Reply::Error(_))
+        && let Some(sources) = call.sources()
+    {
+        sources.on_loaded(text, reusable_cost / budget::COST_PER_STEP);
+    }
     Ok(reply)
 }
 
@@ -218,6 +223,8 @@ struct Data<'c, 'a, 's> {
     user: Option<User>,
     /// Number of character comparisons with the user's patterns. Each adds 1 to the script cost.
     compared: u64,
+    /// See [`Host::on_loaded`].
+    reusable_cost: u64,
     /// Database of the script's next command. `SELECT` changes it.
     database: Database,
     /// Failure of a command that has stopped the script.
@@ -308,6 +315,10 @@ impl Host for Data<'_, '_, '_> {
             Ok(reply) => Ok(value_of(reply, protocol)),
             Err(failure) => Err(self.stop(failure)),
         }
+    }
+
+    fn on_loaded(&mut self, reusable_cost: u64) {
+        self.reusable_cost = reusable_cost;
     }
 
     fn on_usage(&mut self, usage: Usage) -> Result<(), Stopped> {

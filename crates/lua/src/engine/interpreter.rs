@@ -26,16 +26,35 @@ pub struct Interpreter {
     state: *mut lua_State,
     /// Lua's memory with all libraries, before any script is loaded.
     empty: Image,
-    /// Maps the source of each cached script to a heap image with the compiled script on the stack.
-    compiled: SourceMap<Image>,
-    /// Maps the source of each cached library to a heap image with the library loaded, and to the
-    /// functions it registered.
-    libraries: SourceMap<(Image, Rc<[Function]>)>,
+    scripts: SourceMap<Compiled>,
+    libraries: SourceMap<Compiled>,
     compiled_bytes: usize,
     /// The memory limits and metering under which the cached entries were compiled. Compilation
     /// might end differently under others, so a change clears the cache. The cost limit may change
     /// freely, because each image records its own cost.
     compiled_bounds: Bounds,
+}
+
+/// A cached script or library.
+struct Compiled {
+    /// The heap with the library loaded, or with the compiled script on the stack.
+    image: Image,
+    /// The functions that a library has registered.
+    functions: Rc<[Function]>,
+}
+
+#[derive(Clone, Copy)]
+enum SourceKind {
+    Script,
+    Library,
+}
+
+/// A script or library that is ready to run.
+struct Loaded<'a> {
+    state: CallState<'a>,
+    functions: Rc<[Function]>,
+    /// See [`Host::on_loaded`].
+    reusable_cost: u64,
 }
 
 /// Maximum memory for compiled scripts. A small script takes 36 KiB.
@@ -91,7 +110,7 @@ impl Interpreter {
             run,
             state,
             empty,
-            compiled: SourceMap::new(),
+            scripts: SourceMap::new(),
             libraries: SourceMap::new(),
             compiled_bytes: 0,
             compiled_bounds: Bounds::default(),
@@ -118,8 +137,8 @@ impl Interpreter {
         bounds: Bounds,
         host: &mut dyn Host,
     ) -> Result<Value, Failure> {
-        let state = self.load(script.text, bounds)?;
-        execute(state, script.seed, bounds, host, |state| state.run(script))
+        let loaded = self.load(SourceKind::Script, script.text, bounds)?;
+        execute(loaded, script.seed, bounds, host, |state| state.run(script))
     }
 
     /// Runs the function `name` from the library whose source is `script.text`. The function always
@@ -140,10 +159,10 @@ impl Interpreter {
         bounds: Bounds,
         host: &mut dyn Host,
     ) -> Result<Value, Failure> {
-        let (state, functions) = self.load_library(script.text, bounds)?;
-        let number = functions.iter().position(|function| function.name == name);
+        let loaded = self.load(SourceKind::Library, script.text, bounds)?;
+        let number = loaded.functions.iter().position(|function| function.name == name);
         let number = number.ok_or(Failure::Error("ERR Function not found".into()))?;
-        execute(state, script.seed, bounds, host, |state| state.run_function(number, name, script))
+        execute(loaded, script.seed, bounds, host, |state| state.run_function(number, name, script))
     }
 
     /// Loads a library, and returns the functions that it registers.
@@ -153,7 +172,7 @@ impl Interpreter {
     /// Returns an error if the library doesn't compile, raises an error while it loads, or exceeds
     /// a bound.
     pub fn functions(&mut self, library: &[u8], bounds: Bounds) -> Result<Rc<[Function]>, Failure> {
-        self.load_library(library, bounds).map(|(_, functions)| functions)
+        self.load(SourceKind::Library, library, bounds).map(|loaded| loaded.functions)
     }
 
     /// Lets the cache refer to `text` instead of its own copy of that script or library, so that
@@ -161,24 +180,13 @@ impl Interpreter {
     ///
     /// The cache keeps `text` alive, so it shouldn't be a part of a much larger buffer.
     pub fn share_source(&mut self, text: &Bytes) {
-        self.compiled.share(text);
+        self.scripts.share(text);
         self.libraries.share(text);
     }
 
     /// Returns the cost of the last script, which can slightly exceed [`Bounds::cost_max`].
     pub fn cost(&self) -> u64 {
         self.run.counters().0
-    }
-
-    /// Returns the part of the [cost](Self::cost) that an immediate repeat of the last call will be
-    /// charged without doing the work, or 0 if its source gets no image. `text` is that source.
-    ///
-    /// After a successful call, this doesn't depend on what the cache held before.
-    pub fn cached_cost(&self, text: &[u8], is_library: bool) -> u64 {
-        match is_library {
-            true => self.libraries.get(text).map_or(0, |(image, _)| image.cost()),
-            false => self.compiled.get(text).map_or(0, Image::cost),
-        }
     }
 
     /// Returns the memory retained between runs for libraries and compiled scripts, in bytes.
@@ -189,7 +197,7 @@ impl Interpreter {
     /// Drops all cached scripts and libraries. This never affects the result or cost of a later
     /// call.
     pub fn clear_cache(&mut self) {
-        self.compiled = SourceMap::new();
+        self.scripts = SourceMap::new();
         self.libraries = SourceMap::new();
         self.compiled_bytes = 0;
     }
@@ -200,47 +208,39 @@ impl Interpreter {
     ///
     /// Fails if the shebang line or the syntax is invalid, or if compilation exceeds a limit.
     pub fn compile(&mut self, text: &[u8], bounds: Bounds) -> Result<(), Failure> {
-        self.load(text, bounds).map(drop)
+        self.load(SourceKind::Script, text, bounds).map(drop)
     }
 
-    /// Returns a Lua state with the compiled script on its stack.
-    fn load(&mut self, text: &[u8], bounds: Bounds) -> Result<CallState<'_>, Failure> {
+    /// Prepares a call. If the source has an image that fits the bounds, the call starts from that
+    /// image even if it was just compiled, because loading leaves traces outside of the heap. For
+    /// example, its last garbage collection is free, but can still stop the run.
+    fn load(&mut self, kind: SourceKind, text: &[u8], bounds: Bounds) -> Result<Loaded<'_>, Failure> {
         self.begin(bounds);
-        if let Some(image) = self.compiled.get(text).filter(|image| image.cost() <= bounds.cost_max) {
-            return Ok(CallState::restore(&self.run, self.state, image));
-        }
-        let mut state = CallState::restore(&self.run, self.state, &self.empty);
-        state.compile(text)?;
-        if let Some(image) = state.save() {
-            self.compiled_bytes += text.len() + image.bytes();
-            self.compiled.insert(text, image);
-        }
-        Ok(state)
-    }
-
-    /// Returns a Lua state with the library loaded, along with the library's functions.
-    fn load_library(
-        &mut self,
-        text: &[u8],
-        bounds: Bounds,
-    ) -> Result<(CallState<'_>, Rc<[Function]>), Failure> {
-        self.begin(bounds);
-        if let Some((image, functions)) =
-            self.libraries.get(text).filter(|(image, _)| image.cost() <= bounds.cost_max)
-        {
-            return Ok((CallState::restore(&self.run, self.state, image), functions.clone()));
-        }
-        let mut state = CallState::restore(&self.run, self.state, &self.empty);
-        let host: NonNull<dyn Host> = NonNull::<NoData>::dangling();
-        self.run.host.set(Some(host));
-        let loaded = state.load_library(text);
-        pass_on_panic(&self.run);
-        let functions: Rc<[Function]> = loaded?.into();
-        if let Some(image) = state.save() {
-            self.compiled_bytes += text.len() + image.bytes();
-            self.libraries.insert(text, (image, functions.clone()));
-        }
-        Ok((state, functions))
+        let cache = match kind {
+            SourceKind::Script => &mut self.scripts,
+            SourceKind::Library => &mut self.libraries,
+        };
+        let fits = |image: &Image| image.cost() <= bounds.cost_max;
+        let compiled = match cache.get(text) {
+            Some(compiled) if fits(&compiled.image) => compiled,
+            _ => {
+                let mut state = CallState::restore(&self.run, self.state, &self.empty);
+                let functions = load_source(&mut state, kind, text)?;
+                let Some(image) = state.save().filter(fits) else {
+                    // No replica can use an image for this call, so they all get here.
+                    return Ok(Loaded { state, functions, reusable_cost: 0 });
+                };
+                drop(state);
+                self.run.begin(bounds.for_loading());
+                self.compiled_bytes += text.len() + image.bytes();
+                cache.insert(text, Compiled { image, functions })
+            }
+        };
+        Ok(Loaded {
+            state: CallState::restore(&self.run, self.state, &compiled.image),
+            functions: compiled.functions.clone(),
+            reusable_cost: compiled.image.cost(),
+        })
     }
 
     fn begin(&mut self, bounds: Bounds) {
@@ -266,14 +266,29 @@ impl Interpreter {
     }
 }
 
+/// Compiles a script, or loads a library and returns its functions.
+fn load_source(state: &mut CallState<'_>, kind: SourceKind, text: &[u8]) -> Result<Rc<[Function]>, Failure> {
+    match kind {
+        SourceKind::Script => state.compile(text).map(|()| Rc::default()),
+        SourceKind::Library => {
+            let host: NonNull<dyn Host> = NonNull::<NoData>::dangling();
+            state.frame.run.host.set(Some(host));
+            let functions = state.load_library(text);
+            pass_on_panic(state.frame.run);
+            functions.map(Rc::from)
+        }
+    }
+}
+
 /// Runs a script or function with its host and its seed.
 fn execute<'a>(
-    mut state: CallState<'a>,
+    Loaded { mut state, reusable_cost, .. }: Loaded<'a>,
     seed: u64,
     bounds: Bounds,
     host: &mut dyn Host,
     run_script: impl FnOnce(&mut CallState<'a>) -> Result<Value, Failure>,
 ) -> Result<Value, Failure> {
+    host.on_loaded(reusable_cost);
     let host = ptr::from_mut(host);
     // SAFETY: this only forgets the lifetime. `CallState::drop` removes the host before this
     // function returns.

@@ -22,14 +22,16 @@ impl<T> SourceMap<T> {
         SourceMap { by_text: BTreeMap::new(), by_address: BTreeMap::new() }
     }
 
-    pub(super) fn get(&self, text: &[u8]) -> Option<&T> {
-        self.by_address.get(&address(text)).or_else(|| self.by_text.get(text)).map(Rc::as_ref)
+    pub(super) fn get(&self, text: &[u8]) -> Option<Rc<T>> {
+        self.by_address.get(&address(text)).or_else(|| self.by_text.get(text)).cloned()
     }
 
     /// Adds or replaces an entry, whose key is a copy of `text`.
-    pub(super) fn insert(&mut self, text: &[u8], value: T) {
+    pub(super) fn insert(&mut self, text: &[u8], value: T) -> Rc<T> {
+        let value = Rc::new(value);
         self.remove(text);
-        self.add(Vec::from(text).into(), Rc::new(value));
+        self.add(Vec::from(text).into(), value.clone());
+        value
     }
 
     /// Replaces the key that equals `text`, if there is one, by a reference to `text` itself.
@@ -67,14 +69,14 @@ mod tests {
         map.insert(&text, 12);
         map.share(&text);
         map.by_text.clear();
-        assert_eq!(map.get(&text), Some(&12));
+        assert_eq!(map.get(&text), Some(12.into()));
         assert_eq!(map.get(&text[..8]), None, "a prefix has the same address");
     }
 
     #[test]
     fn an_address_is_forgotten_when_its_memory_is_released() {
         let releases: [fn(&mut SourceMap<i32>); 2] =
-            [|map| map.share(&"return 1".into()), |map| map.insert(b"return 1", 1)];
+            [|map| map.share(&"return 1".into()), |map| drop(map.insert(b"return 1", 1))];
         for release in releases {
             let (mut map, text) = (SourceMap::new(), Bytes::from(b"return 1".to_vec()));
             map.insert(&text, 1);
@@ -82,7 +84,7 @@ mod tests {
             assert!(!text.is_unique());
             release(&mut map);
             let mut reused = text.try_into_mut().expect("the map has released it");
-            assert_eq!(map.get(&reused), Some(&1));
+            assert_eq!(map.get(&reused), Some(1.into()));
             reused.copy_from_slice(b"return 2");
             assert_eq!(map.get(&reused), None);
         }

@@ -47,7 +47,7 @@ fn changing_the_cost_limit_keeps_the_compiled_scripts() {
     for (cost_max, text) in [(1_000_000, "return 1"), (2_000_000, "return 2")] {
         interpreter.compile(text.as_bytes(), Bounds { cost_max, ..Bounds::default() }).expect("a script");
     }
-    assert!(interpreter.compiled.get(b"return 1").is_some());
+    assert!(interpreter.scripts.get(b"return 1").is_some());
 }
 
 #[test]
@@ -62,6 +62,22 @@ fn cached_and_new_scripts_hit_the_cost_limit_at_the_same_point() {
         let [new, used] = [&mut new, &mut used].map(|lua| (lua.compile(text.as_bytes(), bounds), lua.cost()));
         assert_eq!(new, used, "up to {cost_max}");
         assert!(cost_max > 0 || new.0 == Err(Failure::Exceeded(Bound::Cost)));
+    }
+}
+
+/// Shrinking the string table allocates, which compares the collector's work with the limit.
+#[test]
+fn the_collection_after_loading_does_not_stop_a_function() {
+    let text = b"#!lua name=library
+        do local names = {} for i = 1, 2000 do names[i] = 'field' .. i end end
+        redis.register_function('main', function() return 1 end)";
+    for metering in [Metering::Level1, Metering::Level2] {
+        let (mut warm, ample) = (Interpreter::new(), Bounds { metering, ..Bounds::default() });
+        let expected = call(&mut warm, text, &[], ample);
+        assert_eq!(expected.result, Ok(Value::Integer(1)));
+        let exact = Bounds { cost_max: warm.cost(), ..ample };
+        assert_eq!(call(&mut warm, text, &[], exact), expected);
+        assert_eq!(call(&mut Interpreter::new(), text, &[], exact), expected);
     }
 }
 
@@ -116,7 +132,7 @@ fn a_call_does_not_restore_the_code_that_is_in_place() {
             lua.run.heap.restored_bytes.get()
         };
         let alone = restored_bytes(&[&small; 3]);
-        let whole = restored_bytes(&[&large; 2]);
+        let whole = restored_bytes(&[&large]);
         let repeated = restored_bytes(&[&large]);
         let alternating = restored_bytes(&[&small, &large]);
         assert!(whole > 5 * alone, "{whole} bytes at first, and {alone} alone");
