@@ -65,7 +65,11 @@ mod machine;
 pub mod fuzz;
 
 pub use codec::{DecodeError, Encoding};
-pub use commands::{dump::export, registry, scripts::interpreter_bytes};
+pub use commands::{
+    dump::export,
+    registry,
+    scripts::interpreter::{CompiledScripts, interpreter_bytes},
+};
 pub use data::{
     audits::Audit,
     clock::{ClockMode, ClockState},

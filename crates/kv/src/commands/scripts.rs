@@ -5,12 +5,10 @@
 
 mod budget;
 mod cache;
+pub(crate) mod interpreter;
 pub(super) mod server_commands;
 
-use std::{
-    cell::{Cell, RefCell},
-    rc::Rc,
-};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use pontoon_lua::{
@@ -20,6 +18,7 @@ use pontoon_lua::{
 
 use self::{
     budget::{Account, bounds, exceeded, loading_bounds},
+    interpreter::with_interpreter,
     server_commands::ServerCommand,
 };
 use super::{registry::find, subcommands::help};
@@ -76,25 +75,6 @@ const NO_SCRIPT: CommandError = CommandError::new("NOSCRIPT No matching script. 
 const SHARED_WORDS_BYTES_MAX: usize = 256;
 /// Maximum length of a script or library in the state. Its record must fit into a snapshot's block.
 pub(super) const TEXT_BYTES_MAX: usize = 1 << 20;
-
-thread_local! {
-    static INTERPRETER: RefCell<Interpreter> = RefCell::new(Interpreter::new());
-    /// Tracked separately, because accessing the interpreter would initialize it.
-    static INTERPRETER_BYTES: Cell<usize> = const { Cell::new(0) };
-}
-
-/// Bytes of memory that this thread's Lua interpreter retains between scripts.
-pub fn interpreter_bytes() -> usize {
-    INTERPRETER_BYTES.get()
-}
-
-fn with_interpreter<T>(action: impl FnOnce(&mut Interpreter) -> T) -> T {
-    INTERPRETER.with_borrow_mut(|interpreter| {
-        let result = action(interpreter);
-        INTERPRETER_BYTES.set(interpreter.kept_bytes());
-        result
-    })
-}
 
 fn eval(call: &mut Call) -> Result<Reply, Failure> {
     let text = &call.args()[0];
@@ -168,7 +148,7 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
     call.read_all_values();
     let mut seed = call.next_seed();
     if planted(Mutant::ScriptsShareState) {
-        seed = INTERPRETER.with_borrow(Interpreter::cost);
+        seed = with_interpreter(|interpreter| interpreter.cost());
     }
     let script = Script { text, keys, arguments, seed };
     let flags = function.map_or_else(|| Flags::of(text).unwrap_or_default(), |function| function.flags);

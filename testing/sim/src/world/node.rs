@@ -76,6 +76,7 @@ pub(crate) struct Node {
 pub(crate) struct Process {
     pub(crate) replica: Replica,
     pub(crate) machine: Machine<Corrupt<MemStore>>,
+    pub(super) scripts: pontoon_kv::CompiledScripts,
     /// The clients that wait for data or messages.
     pub(super) notifier: Notifier,
     /// The messages of the entries that were applied last.
@@ -246,6 +247,7 @@ impl World {
         node.process = Some(Process {
             replica: Replica::new(config, restored),
             machine,
+            scripts: Default::default(),
             reporter: Reporter::new(notifier.subscribers.clone(), node.id, self.now),
             notifier,
             published,

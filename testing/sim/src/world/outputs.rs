@@ -214,7 +214,11 @@ impl World {
             process.jobs.pop_front();
         }
         let protected = ProtectedKeys::of(&process.machine.store().pairs, &process.machine.limits().quotas);
-        let outcomes = match process.machine.apply_for(process.replica.session(), &entries) {
+        if Rng::new(self.now ^ server as u64).one_in(50) {
+            process.scripts = Default::default();
+        }
+        let session = process.replica.session();
+        let outcomes = match process.scripts.enter(|| process.machine.apply_for(session, &entries)) {
             Ok(outcomes) => outcomes,
             Err(error) => return self.fail_stop(server, &error.to_string()),
         };
@@ -312,7 +316,7 @@ impl World {
         let context = machine.read_context().at_us(machine.members().clock.cluster_time(clock_ms).0 * 1000);
         let (mut answers, mut undecided) = (Vec::new(), Vec::new());
         for (ticket, command) in reads {
-            match pontoon_kv::read(machine.store(), &command, &context) {
+            match node.running().scripts.enter(|| pontoon_kv::read(machine.store(), &command, &context)) {
                 Ok(Ok(reply)) => answers.push((ticket, Answer::Reply(reply))),
                 Ok(Err(pontoon_kv::Unanswered::Moved(slot))) => answers.push((ticket, Answer::moved(slot))),
                 Ok(Err(pontoon_kv::Unanswered::Undecided)) => undecided.push((ticket, command)),
