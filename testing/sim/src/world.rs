@@ -48,6 +48,7 @@ mod splits;
 mod swarm;
 mod tcp;
 mod transfers;
+mod upgrades;
 
 use std::collections::{BTreeMap, BTreeSet};
 

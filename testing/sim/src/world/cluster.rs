@@ -126,6 +126,9 @@ impl Cluster for World {
     }
 
     fn members(&mut self) -> Result<Vec<Server>, Violation> {
+        if self.setup.upgrades {
+            self.finish_upgrade()?;
+        }
         self.await_members()
     }
 

@@ -1,7 +1,7 @@
 //! An administrator, who changes users and functions while shards split and fail.
 
 use bytes::Bytes;
-use pontoon_kv::{Change, Levels, Reply, acl::UserChange};
+use pontoon_kv::{Change, Reply, acl::UserChange};
 use pontoon_replica::{Answer, Request};
 
 use super::{Event, World, label};
@@ -88,12 +88,7 @@ impl World {
         let differing = |world: &World| {
             let state = |server: Server| {
                 let machine = &world.nodes[server].running().machine;
-                let mut limits = *machine.limits();
-                // Each shard raises its own level, and a run may end in the middle of an upgrade.
-                if world.setup.upgrades {
-                    limits.level = Levels::KNOWN.highest;
-                }
-                (&machine.members().metadata, machine.users(), limits)
+                (&machine.members().metadata, machine.users(), machine.limits())
             };
             servers.iter().copied().find(|server| state(*server) != state(servers[0])).map(label)
         };

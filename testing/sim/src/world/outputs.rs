@@ -250,19 +250,6 @@ impl World {
         self.upgrade_if_ready(server);
     }
 
-    /// Raises the feature level as an operator would, once all servers have the new binary.
-    fn upgrade_if_ready(&mut self, server: Server) {
-        if self.setup.upgrades
-            && self.is_up(server)
-            && self.nodes[server].incarnation > 1
-            && let Some((level, unaware)) = self.nodes[server].running().machine.members().next_level()
-            && unaware.is_empty()
-        {
-            self.counts.add("upgrades proposed", 1);
-            self.input(server, Input::Propose(Change::RaiseLevel { level }));
-        }
-    }
-
     /// Hashes a key range if a round has begun. Unless a run has planted a difference, any
     /// mismatch is a bug or a false alarm.
     fn check_consistency(&mut self, server: Server) {
