@@ -223,6 +223,7 @@ const REPLACEMENTS: &[(&str, &str, usize, &str)] = &[
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
+    println!("cargo:rustc-check-cfg=cfg(fuzzing)");
     let directory = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets it")).join("lua");
     fs::create_dir_all(&directory).expect("a directory for the source");
     let original = source_of_lua(&directory);

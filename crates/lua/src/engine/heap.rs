@@ -15,8 +15,10 @@
 use std::{
     alloc::{Layout, handle_alloc_error},
     cell::Cell,
+    env,
     ops::Range,
     ptr,
+    sync::LazyLock,
 };
 
 /// Size of the address range for small blocks. Only pages that were used take memory.
@@ -195,6 +197,7 @@ impl Heap {
         // SAFETY: the caller guarantees that the range is unused.
         unsafe {
             self.copy_missing_chunks(image);
+            assert!(!verifies_restores() || self.contents() == image.bytes, "a stable chunk has changed");
             if end > KEPT_BYTES {
                 let unused = self.range.add(KEPT_BYTES).cast();
                 libc::madvise(unused, end - KEPT_BYTES, libc::MADV_DONTNEED);
@@ -349,6 +352,13 @@ impl Drop for Heap {
         // SAFETY: the range was mapped by `new`, and nothing refers to it any more.
         unsafe { libc::munmap(self.range.cast(), RANGE_BYTES) };
     }
+}
+
+/// Whether to compare each restored heap with its image, as fuzzers and long tests do. Other tests
+/// can't: the comparison distorts instruction counts, and memcheck reports the padding in values.
+fn verifies_restores() -> bool {
+    static IS_LONG_TEST: LazyLock<bool> = LazyLock::new(|| env::var("PONTOON_LONG").as_deref() == Ok("1"));
+    cfg!(fuzzing) || cfg!(debug_assertions) && *IS_LONG_TEST
 }
 
 /// Class and rounded size of a small block.
