@@ -10,7 +10,7 @@ mod users;
 use bytes::Bytes;
 
 pub use self::{
-    machine::{free_all, machine},
+    machine::{free_all, machine, restored},
     session_log::{SessionLog, Step, Then},
     snapshot::{snapshot, unframed},
     users::user_change,

@@ -179,6 +179,12 @@ impl<S: Store> Machine<S> {
         &self.members.limits
     }
 
+    /// Lets a test change the limits in memory, even beyond the ranges of their settings.
+    #[cfg(feature = "fuzz")]
+    pub fn limits_mut(&mut self) -> &mut Limits {
+        &mut Arc::make_mut(&mut self.members).limits
+    }
+
     /// The members of the cluster. To notice a change, keep the `Arc` and compare pointers.
     pub fn members(&self) -> &Arc<Members> {
         &self.members

@@ -17,7 +17,7 @@ pub(crate) use normal::{clock_ahead_ms, own_value_bytes_max};
 #[cfg(not(feature = "mutants"))]
 pub use normal::{planted, set_server};
 
-/// A plantable bug in this crate, `replica`, `connection`, `proxy` or the simulator.
+/// A plantable bug in this crate, `lua`, `replica`, `connection`, `proxy` or the simulator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Mutant {
@@ -35,6 +35,8 @@ pub enum Mutant {
     ClockCatchesUp,
     /// A script's random numbers depend on the script that ran before it.
     ScriptsShareState,
+    /// A function whose library isn't cached inherits the state of the run that loads it.
+    LoadingLeavesTraces,
 
     /// A cluster's log begins at entry 1, so a server that joins may get no snapshot.
     JoinsWithoutSnapshot,

@@ -81,6 +81,7 @@ mod bounds;
 mod engine;
 mod flags;
 mod libraries;
+mod mutants;
 mod number;
 mod value;
 
@@ -91,4 +92,6 @@ pub use libraries::{
     functions::Function,
     redis::{REDIS_VERSION, sha1_hex},
 };
+#[cfg(feature = "mutants")]
+pub use mutants::plant_loading_leaves_traces;
 pub use value::{Host, LogLevel, Protocol, REPLY_DEPTH_MAX, Stopped, Value};

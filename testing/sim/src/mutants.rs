@@ -14,6 +14,8 @@ pub enum Test {
     Proxy,
     /// Random runs with gray faults.
     Gray,
+    /// Random requests at their smallest sufficient budgets, on warm and cold replicas.
+    Budgets,
     Row(&'static str),
     Script(Script),
 }
@@ -65,6 +67,7 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (OwnClockExpiresKeys, Test::Seeds, 20),
     (ClockCatchesUp, Test::Seeds, 400),
     (ScriptsShareState, Test::Seeds, 20),
+    (LoadingLeavesTraces, Test::Budgets, 100),
     (MovesInTwoEntries, Test::Seeds, 100),
     (StalledLeaderStays, Test::Gray, 200),
     (ProxyIgnoresRequests, Test::Gray, 200),
@@ -81,6 +84,9 @@ impl Test {
             }
             Test::Proxy => Scenario::from_seed(seed).with_proxy().run(trace).violation.map_or(Ok(()), Err),
             Test::Gray => gray::run(seed, trace).violation.map_or(Ok(()), Err),
+            Test::Budgets => pontoon_swarm::budgets::check(seed)
+                .map(drop)
+                .map_err(|details| Violation::new("replicas agree at any budget", details)),
             Test::Row(name) => Row::find(name).expect("the row exists").simulate(seed, trace).map(drop),
             Test::Script(script) => script.run(seed, trace),
         }

@@ -30,7 +30,7 @@ pub use generator::{Generator, Words};
 pub use grammar::Syntax;
 pub use pontoon_random::{Rng, scaled, short_or_long};
 pub use repetition::Repetition;
-#[cfg(feature = "fuzz")]
-pub use run::fuzz;
 pub use run::{Run, exceeds_limit, in_parallel, seeds};
+#[cfg(feature = "fuzz")]
+pub use run::{budgets, fuzz};
 pub use shape::{Shape, Target};

@@ -1,6 +1,8 @@
 //! A run of the state machine: executes requests, and checks each reply and each state.
 
 #[cfg(feature = "fuzz")]
+pub mod budgets;
+#[cfg(feature = "fuzz")]
 pub mod fuzz;
 
 use std::{collections::VecDeque, env, iter, ops::Range, slice, sync::Mutex, thread};
@@ -266,10 +268,11 @@ impl Run {
         may_expire && read(self.machine.store(), command, &context).unwrap() == Err(Unanswered::Undecided)
     }
 
-    fn write(&mut self, command: &Command) -> Reply {
+    /// Wraps a command as the session's next request.
+    fn proposal(&mut self, command: &Command) -> Proposal {
         self.writes += 1;
         let (session, seq) = (self.session, Seq(self.writes));
-        let proposal = Proposal::Server {
+        Proposal::Server {
             session,
             seq,
             ack: seq,
@@ -277,7 +280,11 @@ impl Run {
             guard: Guard::None,
             write_id: None,
             command: command.clone(),
-        };
+        }
+    }
+
+    fn write(&mut self, command: &Command) -> Reply {
+        let proposal = self.proposal(command);
         match self.apply(&[proposal]) {
             Some(Outcome::Reply(reply)) => reply,
             // `Machine::read` has the same reply.

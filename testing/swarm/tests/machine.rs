@@ -8,7 +8,7 @@ use std::{
 use pontoon_kv::{
     Applied, Command, CommandError, Database, Machine, MemStore, Reply, fuzz::dry_run, registry,
 };
-use pontoon_swarm::{Run, Shape, Syntax, Target, in_parallel, seeds};
+use pontoon_swarm::{Run, Shape, Syntax, Target, budgets, in_parallel, seeds};
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a long run says how far it got")]
@@ -29,6 +29,16 @@ fn random_commands_match_the_model() {
     });
     println!("seeds {seeds:?}: {} commands", commands.into_inner());
     assert!(seeds.count() < 50 || refusals.into_inner() > 0, "no database was ever full");
+}
+
+#[test]
+fn replicas_agree_at_the_edge_of_each_budget() {
+    let (seeds, thresholds) = (seeds(200), AtomicU64::new(0));
+    in_parallel(seeds.clone(), |seed| {
+        let coverage = budgets::check(seed).unwrap_or_else(|difference| panic!("{difference}"));
+        thresholds.fetch_add(coverage.thresholds, Ordering::Relaxed);
+    });
+    assert!(thresholds.into_inner() >= 8 * seeds.count() as u64, "few requests reached a budget");
 }
 
 /// No random command reaches the lowest `write-steps-max`, so this test draws the limit.

@@ -73,7 +73,7 @@ fn open(store: MemStore) -> Machine<MemStore> {
 }
 
 /// Store of a member that has received a snapshot of `store`.
-pub(super) fn restored(store: &MemStore) -> MemStore {
+pub fn restored(store: &MemStore) -> MemStore {
     const GROUP: GroupId = GroupId(1);
     let mut writer = SnapshotWriter::new(store.view(), GROUP).expect("the state is not empty");
     let (mut reader, mut pairs) = (SnapshotReader::new(GROUP), Vec::new());

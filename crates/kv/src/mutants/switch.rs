@@ -10,6 +10,7 @@ static VALUE_BYTES_MAX: AtomicU32 = AtomicU32::new(0);
 
 /// Plants a bug in this process. The previous bug is removed.
 pub fn plant(mutant: Mutant) {
+    pontoon_lua::plant_loading_leaves_traces(mutant == Mutant::LoadingLeavesTraces);
     PLANTED.store(mutant as u8, Ordering::Relaxed);
 }
 

@@ -14,7 +14,7 @@ use super::{
     sources::SourceMap,
     state::{CallState, Image},
 };
-use crate::{Bound, Bounds, Function, Host, Protocol, Stopped, Value};
+use crate::{Bound, Bounds, Function, Host, Protocol, Stopped, Value, mutants};
 use bytes::Bytes;
 
 /// Runs scripts, one at a time.
@@ -231,7 +231,9 @@ impl Interpreter {
                     return Ok(Loaded { state, functions, reusable_cost: 0 });
                 };
                 drop(state);
-                self.run.begin(bounds.for_loading());
+                if !mutants::loading_leaves_traces() {
+                    self.run.begin(bounds.for_loading());
+                }
                 self.compiled_bytes += text.len() + image.bytes();
                 cache.insert(text, Compiled { image, functions })
             }
