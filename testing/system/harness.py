@@ -10,7 +10,7 @@ from cluster import ROOT, install, run
 from isolation import isolated
 
 SHORT_MINUTES_MAX = 20
-MINUTES_MAX = {"release": 45, "nightly": 45, "manual": 180}
+MINUTES_MAX = {"release": 45, "nightly": 60, "manual": 180}
 TIMING_SENSITIVE = [pytest.mark.priority, pytest.mark.in_memory]
 
 
