@@ -17,6 +17,7 @@ def test_worker(pontoon):
 """
 
 
+# The examples use the proxy's default timeout, which a starved election exceeds: see test_starvation.py.
 @pytest.mark.priority
 @pytest.mark.tools("wheel", "node-clients")
 def test_examples(pontoon):
