@@ -105,14 +105,19 @@ impl Drop for Joined<'_> {
 /// Appends an element that has already been counted, and [holds](Run::hold) the list's spare
 /// capacity for the rest of the script.
 #[inline]
-pub(crate) fn append<T>(run: &Run, list: &mut Vec<T>, element: T) -> Result<(), Stopping> {
+pub(crate) fn append<T>(
+    run: &Run,
+    list: &mut Vec<T>,
+    element_bytes: usize,
+    element: T,
+) -> Result<(), Stopping> {
     // The length decides, because replicas can't rely on having the same capacity.
     if list.is_empty() || (list.len() >= 4 && list.len().is_power_of_two()) {
         let more = list.len().max(4);
-        run.hold(more * size_of::<T>())?;
+        run.hold(more * element_bytes)?;
         list.reserve_exact(more);
     }
-    run.release(size_of::<T>());
+    run.release(element_bytes);
     list.push(element);
     Ok(())
 }

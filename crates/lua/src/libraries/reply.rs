@@ -12,6 +12,8 @@ use crate::{
 const TABLE_COST: usize = 40;
 /// Cost of converting one value of a command's reply.
 const VALUE_COST: usize = 8;
+/// Memory of a [`Value`]. Prices can't use `size_of`, which depends on the compiler.
+const VALUE_BYTES: usize = 40;
 
 /// Pushes the reply of a command. With RESP2, types that only RESP3 has are converted.
 pub(super) fn push_value(frame: &mut Frame<'_>, value: &Value, protocol: Protocol) -> Result<(), Error> {
@@ -105,11 +107,11 @@ fn push_array<'v>(
 /// a table can contain the same table many times.
 pub(crate) fn pop_value(frame: &mut Frame<'_>, depth: usize) -> Result<Value, Error> {
     if depth > REPLY_DEPTH_MAX || !frame.reserve(4) {
-        frame.run.hold(size_of::<Value>())?;
+        frame.run.hold(VALUE_BYTES)?;
         frame.pop(1);
         return Ok(Value::Error("ERR reached lua stack limit".into()));
     }
-    count(frame.run, size_of::<Value>())?;
+    count(frame.run, VALUE_BYTES)?;
     let value = match frame.kind(-1) {
         Kind::String => Value::Bytes(copy(frame)?),
         Kind::Number => Value::Integer(to_i64(frame.value_number(-1))),
@@ -142,7 +144,7 @@ fn table_value(frame: &mut Frame<'_>, depth: usize) -> Result<Value, Error> {
                 while frame.next(-2)? {
                     frame.push_copy(-2)?;
                     let key = pop_value(frame, depth + 1)?;
-                    append(frame.run, &mut pairs, (key, pop_value(frame, depth + 1)?))?;
+                    append(frame.run, &mut pairs, 2 * VALUE_BYTES, (key, pop_value(frame, depth + 1)?))?;
                 }
                 Some(Value::Map(pairs))
             }
@@ -152,7 +154,7 @@ fn table_value(frame: &mut Frame<'_>, depth: usize) -> Result<Value, Error> {
                 while frame.next(-2)? {
                     frame.pop(1);
                     frame.push_copy(-1)?;
-                    append(frame.run, &mut members, pop_value(frame, depth + 1)?)?;
+                    append(frame.run, &mut members, VALUE_BYTES, pop_value(frame, depth + 1)?)?;
                 }
                 Some(Value::Set(members))
             }
@@ -170,7 +172,7 @@ fn table_value(frame: &mut Frame<'_>, depth: usize) -> Result<Value, Error> {
             frame.pop(1);
             break;
         }
-        append(frame.run, &mut values, pop_value(frame, depth + 1)?)?;
+        append(frame.run, &mut values, VALUE_BYTES, pop_value(frame, depth + 1)?)?;
     }
     Ok(Value::Array(values))
 }

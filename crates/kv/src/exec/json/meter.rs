@@ -6,7 +6,7 @@ use crate::{
     Call, CommandError, Failure,
     data::usage::ELEMENTS_PER_STEP,
     exec::spec::READONLY,
-    redis::json::{PARSE_COST, canonical, path::Path},
+    redis::json::{Node, PARSE_COST, canonical, path::Path},
 };
 
 /// Number of bytes that a search can pass over for the price of an element.
@@ -15,6 +15,24 @@ const BYTES_PER_ELEMENT: usize = 16;
 const NODE_BYTES: usize = 32;
 /// Work and memory of parsing a path, for each of its bytes.
 const PATH_COST: usize = 64;
+
+/// An element of a vector whose memory is counted.
+pub(crate) trait Priced: Copy {
+    /// The element's memory. Prices can't use `size_of`, which depends on the compiler.
+    const BYTES: usize;
+}
+
+impl Priced for u8 {
+    const BYTES: usize = 1;
+}
+
+impl Priced for &[u8] {
+    const BYTES: usize = 16;
+}
+
+impl Priced for Node<'_> {
+    const BYTES: usize = 56;
+}
 
 pub(crate) struct Meter<'c, 'a, 's> {
     pub(crate) call: &'c mut Call<'a, 's>,
@@ -47,11 +65,11 @@ impl<'c, 'a, 's> Meter<'c, 'a, 's> {
     }
 
     /// Appends to a vector, and counts its growth.
-    pub(crate) fn extend<T: Copy>(&mut self, all: &mut Vec<T>, more: &[T]) -> Result<(), Failure> {
+    pub(crate) fn extend<T: Priced>(&mut self, all: &mut Vec<T>, more: &[T]) -> Result<(), Failure> {
         let len = all.len() + more.len();
         if len > all.capacity() {
             let capacity = (len + 2).max(all.len() / 2 * 3);
-            self.hold((capacity - all.capacity()) * size_of::<T>())?;
+            self.hold((capacity - all.capacity()) * T::BYTES)?;
             all.reserve_exact(capacity - all.len());
         }
         all.extend_from_slice(more);

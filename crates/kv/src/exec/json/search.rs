@@ -6,7 +6,10 @@ use std::{
     rc::Rc,
 };
 
-use super::{meter::Meter, pattern::Pattern};
+use super::{
+    meter::{Meter, Priced},
+    pattern::Pattern,
+};
 use crate::{
     Failure,
     redis::json::{
@@ -142,7 +145,7 @@ impl<'t> Search<'t> {
             Operand::Root(number, steps) => {
                 if !self.of_root.contains_key(number) {
                     self.follow(meter, self.root, steps)?;
-                    meter.hold(size_of_val(&self.found[first..]))?;
+                    meter.hold((self.found.len() - first) * Node::BYTES)?;
                     self.of_root.insert(*number, self.found.drain(first..).collect());
                 }
                 Ok(self.of_root[number].clone())

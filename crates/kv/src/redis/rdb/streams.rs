@@ -16,6 +16,9 @@ use crate::{
     redis::numbers::parse_integer,
 };
 
+/// Memory of a consumer's name in a list, apart from its text.
+const NAME_BYTES: u64 = 32;
+
 /// The RDB stream types since Redis 5.0. Each extends the previous one.
 pub(super) const TYPES: [u8; 5] = [15, WITH_COUNTS, WITH_ACTIVITY, WITH_PRODUCERS, WITH_RELEASED];
 /// Redis 7.0: the numbers of entries that were added and read.
@@ -184,7 +187,7 @@ fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Resul
         let (name, seen_ms) = (input.string()?, u64::from_le_bytes(input.array()?));
         let active_ms =
             if value_type >= WITH_ACTIVITY { u64::from_le_bytes(input.array()?) } else { seen_ms };
-        input.on_allocate(size_of::<Bytes>() as u64)?;
+        input.on_allocate(NAME_BYTES)?;
         consumers.push(name.clone());
         visit(input, StreamPart::Consumer { group: group.clone(), name, seen_ms, active_ms })?;
         for _ in 0..input.length()? {
