@@ -29,6 +29,7 @@ mod owners;
 mod penalties;
 mod pins;
 mod prefetch;
+mod prices;
 mod proposer;
 mod quotas;
 mod reaper;

@@ -18,7 +18,7 @@ use pontoon_lua::{
 
 use self::{
     budget::{Account, bounds, exceeded, loading_bounds},
-    interpreter::with_interpreter,
+    interpreter::{make_room, with_interpreter},
     server_commands::ServerCommand,
 };
 use super::{registry::find, subcommands::help};
@@ -118,6 +118,7 @@ fn prepare<T>(
     compile: impl FnOnce(&mut Interpreter, Bounds) -> Result<T, ScriptFailure>,
 ) -> Result<T, Failure> {
     let bounds = loading_bounds(call);
+    make_room(call);
     let (result, cost) = with_interpreter(|interpreter| (compile(interpreter, bounds), interpreter.cost()));
     Account::open(call).charge(call, cost)?;
     result.map_err(|failure| match failure {
@@ -145,6 +146,7 @@ pub(super) fn run_stored(
 fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Reply, Failure> {
     let (keys, arguments) = split_arguments(&call.args()[1..])?;
     let bounds = bounds(call);
+    make_room(call);
     call.read_all_values();
     let mut seed = call.next_seed();
     if planted(Mutant::ScriptsShareState) {
@@ -160,7 +162,7 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
         only_reads,
         user,
         compared: 0,
-        reusable_cost: 0,
+        text,
         database,
         failure: None,
     };
@@ -171,7 +173,7 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
         };
         (result, interpreter.cost())
     });
-    let Data { failure, compared, reusable_cost, mut account, .. } = host;
+    let Data { failure, compared, mut account, .. } = host;
     let charged = account.charge(call, cost + compared);
     let reply = match result {
         Ok(value) => reply_of(value),
@@ -182,14 +184,7 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
     };
     charged?;
     call.reserve(reply.bytes() as usize, 0)?;
-    // `EVAL` and a failing script hash their source, which the price of compiling covers.
-    if call.level() > crate::FeatureLevel::FIRST
-        && call.args()[0] != text
-        && !matches!(reply, Reply::Error(_))
-        && let Some(sources) = call.sources()
-    {
-        sources.on_loaded(text, reusable_cost / budget::COST_PER_STEP);
-    }
+    account.close(call, text);
     Ok(reply)
 }
 
@@ -203,8 +198,8 @@ struct Data<'c, 'a, 's> {
     user: Option<User>,
     /// Number of character comparisons with the user's patterns. Each adds 1 to the script cost.
     compared: u64,
-    /// See [`Host::on_loaded`].
-    reusable_cost: u64,
+    /// Source of the script or library.
+    text: &'c Bytes,
     /// Database of the script's next command. `SELECT` changes it.
     database: Database,
     /// Failure of a command that has stopped the script.
@@ -298,7 +293,7 @@ impl Host for Data<'_, '_, '_> {
     }
 
     fn on_loaded(&mut self, reusable_cost: u64) {
-        self.reusable_cost = reusable_cost;
+        self.account.on_loaded(self.call, self.text, reusable_cost);
     }
 
     fn on_usage(&mut self, usage: Usage) -> Result<(), Stopped> {

@@ -37,35 +37,47 @@ pub(crate) struct Usage {
     pub(crate) sources: Sources,
 }
 
-/// The scripts and libraries that the current log entry has run.
+/// The scripts and libraries that have run recently, and that every replica has therefore compiled.
 ///
-/// Each call's budget pays for compiling its source, because any replica's cache may be cold. But
-/// after one call, every replica has it, so repeats within an entry don't count as slow work.
+/// A request's budget pays for compiling each source once, because any replica's cache may be cold.
+/// If an earlier request of the same log entry has paid too, that doesn't count as slow work.
 #[derive(Debug, Default)]
 pub(crate) struct Sources {
-    loaded: Vec<Bytes>,
-    /// Steps that the running request was charged for compiling those sources again.
+    /// The interpreter keeps these sources until the request ends.
+    pub(crate) of_request: SourceSet,
+    pub(crate) of_entry: SourceSet,
+    /// Steps that the running request was charged for compiling the entry's sources again.
     pub(crate) saved_steps: u64,
 }
 
 impl Sources {
-    /// This many of the largest images fit into the interpreter's cache.
-    const COUNT_MAX: usize = 8;
-    /// This fraction of the price still counts, to cover restoring the image.
-    const RESTORE_DIVISOR: u64 = 256;
-
     /// Call this whenever a command empties the interpreter's cache.
     pub(crate) fn forget(&mut self) {
-        self.loaded.clear();
+        self.of_request.0.clear();
+        self.of_entry.0.clear();
+    }
+}
+
+/// A set of sources that ignores those which might not fit into the interpreter's cache together.
+#[derive(Debug, Default)]
+pub(crate) struct SourceSet(Vec<Bytes>);
+
+impl SourceSet {
+    const COUNT_MAX: usize = 8;
+    const SOURCE_BYTES_MAX: usize = 512 << 10;
+
+    /// Adds a source if there is room, and returns whether it was in the set already.
+    pub(crate) fn revisit(&mut self, source: &Bytes) -> bool {
+        let is_known =
+            self.0.iter().any(|known| std::ptr::eq::<[u8]>(&**known, &**source) || known == source);
+        if !is_known && self.0.len() < SourceSet::COUNT_MAX && source.len() <= SourceSet::SOURCE_BYTES_MAX {
+            self.0.push(source.clone());
+        }
+        is_known
     }
 
-    /// Records that `steps` of a call were the price of compiling a source that is now cached.
-    pub(crate) fn on_loaded(&mut self, source: &Bytes, steps: u64) {
-        if self.loaded.iter().any(|known| std::ptr::eq::<[u8]>(&**known, &**source) || known == source) {
-            self.saved_steps += steps - steps / Sources::RESTORE_DIVISOR;
-        } else if self.loaded.len() < Sources::COUNT_MAX && source.len() <= 1 << 20 {
-            self.loaded.push(source.clone());
-        }
+    pub(crate) fn as_slice(&self) -> &[Bytes] {
+        &self.0
     }
 }
 
@@ -76,9 +88,11 @@ impl Usage {
         self.steps * STEP_WEIGHT + self.kept_bytes
     }
 
-    /// Drops the previous request's fraction of a step, which other replicas may not have.
+    /// Drops the previous request's fraction of a step, which other replicas may not have, and
+    /// its discounts.
     pub(super) fn begin_request(&mut self) {
         self.elements = 0;
+        self.sources.of_request.0.clear();
     }
 
     pub(crate) fn add_elements(&mut self, elements: u64) {

@@ -378,6 +378,11 @@ fn chunks(offsets: &Range<usize>) -> Range<usize> {
 }
 
 impl Image {
+    /// Length of the saved heap in bytes, which is the same on all replicas.
+    pub(crate) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Image>() + self.bytes.len() + self.is_stable.len()
     }

@@ -3,6 +3,7 @@
 #![expect(unsafe_code, reason = "hands Lua's state and the host to one call after another")]
 
 use std::{
+    mem,
     panic::resume_unwind,
     ptr::{self, NonNull},
     rc::Rc,
@@ -59,6 +60,8 @@ struct Loaded<'a> {
 
 /// Maximum memory for compiled scripts. A small script takes 36 KiB.
 const COMPILED_BYTES_MAX: usize = 16 << 20;
+/// Any call may hash a script's source: `EVAL` to find its record, and an error to name the script.
+const HASHED_BYTES_PER_COST: u64 = 8;
 
 /// A script or library, with the inputs of one run.
 #[derive(Debug, Clone, Copy)]
@@ -202,6 +205,24 @@ impl Interpreter {
         self.compiled_bytes = 0;
     }
 
+    /// If the cache is full, drops all sources except `kept`. The next call would otherwise drop
+    /// them all. There is always room for eight sources of up to 512 KiB.
+    pub fn make_room(&mut self, kept: &[Bytes]) {
+        if self.compiled_bytes <= COMPILED_BYTES_MAX {
+            return;
+        }
+        self.compiled_bytes = 0;
+        for cache in [&mut self.scripts, &mut self.libraries] {
+            let full = mem::replace(cache, SourceMap::new());
+            for text in kept {
+                if let Some(compiled) = full.get(text) {
+                    self.compiled_bytes += text.len() + compiled.image.bytes();
+                    cache.insert(text, compiled);
+                }
+            }
+        }
+    }
+
     /// Compiles a script without running it.
     ///
     /// # Errors
@@ -238,10 +259,14 @@ impl Interpreter {
                 cache.insert(text, Compiled { image, functions })
             }
         };
+        let hashing_cost = match kind {
+            SourceKind::Script => text.len() as u64 / HASHED_BYTES_PER_COST,
+            SourceKind::Library => 0,
+        };
         Ok(Loaded {
             state: CallState::restore(&self.run, self.state, &compiled.image),
             functions: compiled.functions.clone(),
-            reusable_cost: compiled.image.cost(),
+            reusable_cost: compiled.image.reusable_cost().saturating_sub(hashing_cost),
         })
     }
 
@@ -294,7 +319,7 @@ fn execute<'a>(
     let host = ptr::from_mut(host);
     // SAFETY: this only forgets the lifetime. `CallState::drop` removes the host before this
     // function returns.
-    let host = unsafe { std::mem::transmute::<*mut dyn Host, *mut (dyn Host + 'static)>(host) };
+    let host = unsafe { mem::transmute::<*mut dyn Host, *mut (dyn Host + 'static)>(host) };
     let run = state.frame.run;
     run.host.set(NonNull::new(host));
     run.set_bounds(bounds);

@@ -27,8 +27,8 @@ impl<T> SourceMap<T> {
     }
 
     /// Adds or replaces an entry, whose key is a copy of `text`.
-    pub(super) fn insert(&mut self, text: &[u8], value: T) -> Rc<T> {
-        let value = Rc::new(value);
+    pub(super) fn insert(&mut self, text: &[u8], value: impl Into<Rc<T>>) -> Rc<T> {
+        let value = value.into();
         self.remove(text);
         self.add(Vec::from(text).into(), value.clone());
         value
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_shared_text_is_found_without_a_comparison() {
-        let (mut map, text) = (SourceMap::new(), Bytes::from("return 12"));
+        let (mut map, text) = (SourceMap::<i32>::new(), Bytes::from("return 12"));
         map.insert(&text, 12);
         map.share(&text);
         map.by_text.clear();
@@ -78,7 +78,7 @@ mod tests {
         let releases: [fn(&mut SourceMap<i32>); 2] =
             [|map| map.share(&"return 1".into()), |map| drop(map.insert(b"return 1", 1))];
         for release in releases {
-            let (mut map, text) = (SourceMap::new(), Bytes::from(b"return 1".to_vec()));
+            let (mut map, text) = (SourceMap::<i32>::new(), Bytes::from(b"return 1".to_vec()));
             map.insert(&text, 1);
             map.share(&text);
             assert!(!text.is_unique());

@@ -30,6 +30,8 @@ pub(super) const CALLBACKS: i32 = 4;
 /// Cost of starting a script. It covers the garbage collection after compiling, because a replica
 /// may not have the script in its cache.
 const START_COST: u64 = 1600;
+/// Number of bytes of an image that can be restored for one unit of cost.
+const RESTORED_BYTES_PER_COST: u64 = 128;
 
 /// A copy of Lua's memory, with its counters. Each call starts from such a copy, because restoring
 /// the copy takes a twentieth of the time of opening Lua.
@@ -46,6 +48,11 @@ impl Image {
     /// The script cost of getting to this state.
     pub(super) fn cost(&self) -> u64 {
         self.counters.0
+    }
+
+    /// The part of the [cost](Image::cost) that exceeds the work of starting from this image.
+    pub(super) fn reusable_cost(&self) -> u64 {
+        self.cost().saturating_sub(START_COST + self.heap.len() as u64 / RESTORED_BYTES_PER_COST)
     }
 }
 

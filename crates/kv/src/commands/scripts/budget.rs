@@ -1,11 +1,14 @@
 //! Charges a script's CPU time and heap to the same budget as the commands it calls.
 
+use bytes::Bytes;
 use pontoon_lua::{Bound, Bounds, Metering, Usage};
 
 use crate::{Call, CommandError, Failure, FeatureLevel};
 
 /// Interpreter cost units per step.
 pub(super) const COST_PER_STEP: u64 = 80;
+/// A source that saves less doesn't take one of the few places among the discounted sources.
+const DISCOUNT_STEPS_MIN: u64 = 16;
 /// A script may spend this fraction of `write-steps-max` in Lua itself, so that an endless loop
 /// doesn't block the cluster for as long as real work may.
 const LUA_STEPS_DIVISOR: u64 = 6;
@@ -19,11 +22,45 @@ const MEMORY_DIVISOR: usize = 8;
 pub(super) struct Account {
     steps_left_at_start: u64,
     lua_steps: u64,
+    compiling: Compiling,
+}
+
+/// Who pays the part of a script's cost that the cache saves.
+#[derive(Clone, Copy)]
+enum Compiling {
+    Undiscounted,
+    /// This call pays, as the request's first one of its source.
+    Charged(u64),
+    /// An earlier call of the request has paid.
+    Waived(u64),
 }
 
 impl Account {
     pub(super) fn open(call: &Call) -> Account {
-        Account { steps_left_at_start: call.steps_left(), lua_steps: 0 }
+        Account { steps_left_at_start: call.steps_left(), lua_steps: 0, compiling: Compiling::Undiscounted }
+    }
+
+    /// Waives the price of compiling `source` if the request has already paid it.
+    pub(super) fn on_loaded(&mut self, call: &mut Call, source: &Bytes, reusable_cost: u64) {
+        if call.level() > FeatureLevel::FIRST
+            && reusable_cost >= DISCOUNT_STEPS_MIN * COST_PER_STEP
+            && let Some(sources) = call.sources()
+        {
+            self.compiling = match sources.of_request.revisit(source) {
+                true => Compiling::Waived(reusable_cost),
+                false => Compiling::Charged(reusable_cost),
+            };
+        }
+    }
+
+    /// Ends a call that has stayed within its budget.
+    pub(super) fn close(self, call: &mut Call, source: &Bytes) {
+        if let Compiling::Charged(cost) = self.compiling
+            && let Some(sources) = call.sources()
+            && sources.of_entry.revisit(source)
+        {
+            sources.saved_steps += cost / COST_PER_STEP;
+        }
     }
 
     /// Charges the script's usage since the last call. Fails if the budget is exhausted.
@@ -40,7 +77,8 @@ impl Account {
     /// Charges the rest of a script's total cost. The total can also fall, because `collectgarbage`
     /// has a fixed price, and takes back any cost that was reported during the collection.
     pub(super) fn charge(&mut self, call: &mut Call, cost: u64) -> Result<(), Failure> {
-        let charged = std::mem::replace(&mut self.lua_steps, cost / COST_PER_STEP);
+        let waived = if let Compiling::Waived(waived) = self.compiling { waived } else { 0 };
+        let charged = std::mem::replace(&mut self.lua_steps, cost.saturating_sub(waived) / COST_PER_STEP);
         call.refund(charged.saturating_sub(self.lua_steps));
         call.spend(self.lua_steps.saturating_sub(charged))
     }

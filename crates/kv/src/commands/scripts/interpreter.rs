@@ -4,6 +4,8 @@ use std::cell::RefCell;
 
 use pontoon_lua::Interpreter;
 
+use crate::Call;
+
 thread_local! {
     static CURRENT: CompiledScripts = CompiledScripts::default();
 }
@@ -33,4 +35,11 @@ pub fn interpreter_bytes() -> usize {
 
 pub(super) fn with_interpreter<T>(action: impl FnOnce(&mut Interpreter) -> T) -> T {
     CURRENT.with(|current| action(current.0.borrow_mut().get_or_insert_default()))
+}
+
+/// Prepares for loading a source, which must not evict one that the request no longer pays for.
+pub(super) fn make_room(call: &mut Call) {
+    if let Some(sources) = call.sources() {
+        with_interpreter(|interpreter| interpreter.make_room(sources.of_request.as_slice()));
+    }
 }

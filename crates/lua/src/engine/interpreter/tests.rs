@@ -82,6 +82,17 @@ fn the_collection_after_loading_does_not_stop_a_function() {
 }
 
 #[test]
+fn a_full_cache_keeps_the_sources_that_are_in_use() {
+    let texts = Vec::from_iter((0..600).map(|number| Bytes::from(format!("return {number}"))));
+    let mut lua = Interpreter::new();
+    for text in &texts {
+        lua.make_room(&texts[..8]);
+        lua.compile(text, Bounds::default()).expect("a script");
+    }
+    assert_eq!(texts.iter().position(|text| lua.scripts.get(text).is_none()), Some(8));
+}
+
+#[test]
 fn warm_and_cold_interpreters_agree() {
     for_seeds(0..short_or_long(12, 300), |seed| {
         let rng = &mut Rng::new(seed);
