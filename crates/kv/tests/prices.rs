@@ -1,6 +1,6 @@
 //! From feature level 2 on, prices follow the work that a request really causes.
 
-use pontoon_kv::{Command, CommandError, FeatureLevel, Outcome, Reply};
+use pontoon_kv::{Command, CommandError, FeatureLevel, Limits, Outcome, Reply};
 use pontoon_lua::sha1_hex;
 
 use crate::common::*;
@@ -57,4 +57,19 @@ fn a_budget_gets_no_discount_from_an_earlier_request() {
     let outcomes = group.machine.apply(&[entry]).unwrap();
     assert_eq!(outcomes[0].1, Outcome::Reply(Reply::Integer(1)));
     assert_eq!(outcomes[1].1, Outcome::Reply(CommandError::TOO_MANY_STEPS.into()));
+}
+
+#[test]
+fn a_script_pays_for_converting_binary_texts_in_its_reply() {
+    let mut group =
+        Group::with(Limits { write_memory_max: 16 << 20, value_bytes_max: 1 << 20, ..Limits::DEFAULT });
+    for part in ["{ok = s}", "{err = s}", "{map = {key = {big_number = s}}}"] {
+        for (byte, fits) in [(120, true), (255, false)] {
+            let script = format!(
+                "local s, t = ('\\{byte}'):rep(2^16), {{}} for i = 1, 90 do t[i] = {part} end return t"
+            );
+            let reply = group.execute(words(&["EVAL", &script, "0"]));
+            assert_eq!(reply != CommandError::TOO_MUCH_MEMORY.into(), fits, "{script}");
+        }
+    }
 }

@@ -6,6 +6,7 @@
 mod budget;
 mod cache;
 pub(crate) mod interpreter;
+mod replies;
 pub(super) mod server_commands;
 
 use std::rc::Rc;
@@ -19,6 +20,7 @@ use pontoon_lua::{
 use self::{
     budget::{Account, bounds, exceeded, loading_bounds},
     interpreter::{make_room, with_interpreter},
+    replies::value_of,
     server_commands::ServerCommand,
 };
 use super::{registry::find, subcommands::help};
@@ -175,15 +177,15 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
     });
     let Data { failure, compared, mut account, .. } = host;
     let charged = account.charge(call, cost + compared);
-    let reply = match result {
-        Ok(value) => reply_of(value),
+    let value = match result {
+        Ok(value) => value,
         // As in Redis, an error doesn't undo the script's earlier writes.
-        Err(ScriptFailure::Error(text)) => Reply::Error(text_of(&text).into()),
+        Err(ScriptFailure::Error(text)) => Value::Error(text),
         Err(ScriptFailure::Exceeded(bound)) => return Err(exceeded(bound).into()),
         Err(ScriptFailure::Stopped) => return Err(failure.expect("only a failure stops a script")),
     };
     charged?;
-    call.reserve(reply.bytes() as usize, 0)?;
+    let reply = replies::reply(call, value)?;
     account.close(call, text);
     Ok(reply)
 }
@@ -363,71 +365,4 @@ pub(super) fn text_of(bytes: &[u8]) -> String {
 
 fn error_of(text: &[u8]) -> CommandError {
     CommandError::from(text_of(text))
-}
-
-fn reply_of(value: Value) -> Reply {
-    let all = |values: Vec<Value>| values.into_iter().map(reply_of).collect();
-    match value {
-        Value::Nil => Reply::Nil,
-        Value::Integer(number) => Reply::Integer(number),
-        Value::Bytes(bytes) => Reply::Bytes(bytes),
-        Value::Status(text) if text == "OK" => Reply::Ok,
-        Value::Status(text) => Reply::Status(text_of(&text).into()),
-        Value::Error(text) => Reply::Error(text_of(&text).into()),
-        Value::Array(values) => Reply::Array(all(values)),
-        Value::Boolean(truth) => Reply::Boolean(truth),
-        Value::Double(number) => Reply::Double(number.into()),
-        Value::BigNumber(digits) => Reply::BigNumber(text_of(&digits).into()),
-        Value::Verbatim(_, text) => Reply::Verbatim(text),
-        Value::Map(pairs) => {
-            Reply::Map(pairs.into_iter().map(|(key, value)| (reply_of(key), reply_of(value))).collect())
-        }
-        Value::Set(values) => Reply::Set(all(values)),
-    }
-}
-
-fn value_of(reply: Reply, protocol: Protocol) -> Value {
-    let value_of = |reply| value_of(reply, protocol);
-    let all = |replies: Vec<Reply>| replies.into_iter().map(value_of).collect();
-    match reply {
-        Reply::Ok => Value::Status("OK".into()),
-        Reply::Nil | Reply::NullArray => Value::Nil,
-        Reply::Integer(number) => Value::Integer(number),
-        Reply::Bytes(bytes) => Value::Bytes(bytes),
-        Reply::Array(replies) | Reply::Push(replies) => Value::Array(all(replies)),
-        Reply::Error(text) => Value::Error(text.into_owned().into()),
-        Reply::Status(text) => Value::Status(text.into_owned().into()),
-        Reply::Double(number) => Value::Double(number.into()),
-        Reply::Boolean(truth) => Value::Boolean(truth),
-        Reply::Map(pairs) => {
-            Value::Map(pairs.into_iter().map(|(key, value)| (value_of(key), value_of(value))).collect())
-        }
-        Reply::Pairs(pairs) => {
-            let pairs = pairs.into_iter().map(|(key, value)| [value_of(key), value_of(value)]);
-            Value::Array(match protocol {
-                Protocol::Resp2 => pairs.flatten().collect(),
-                Protocol::Resp3 => pairs.map(|pair| Value::Array(pair.into())).collect(),
-            })
-        }
-        Reply::Streams(streams) => {
-            let pairs =
-                streams.into_iter().map(|(key, value)| Value::Array(vec![value_of(key), value_of(value)]));
-            Value::Array(pairs.collect())
-        }
-        Reply::ByProtocol(forms) => {
-            let [resp2, resp3] = *forms;
-            value_of(if protocol == Protocol::Resp3 { resp3 } else { resp2 })
-        }
-        Reply::Table(table) => value_of(table.into_reply(match protocol {
-            Protocol::Resp2 => pontoon_resp::Protocol::Resp2,
-            Protocol::Resp3 => pontoon_resp::Protocol::Resp3,
-        })),
-        Reply::Set(replies) => Value::Set(all(replies)),
-        Reply::Verbatim(text) => Value::Verbatim(*b"txt", text),
-        Reply::BigNumber(digits) => Value::BigNumber(digits.into_owned().into()),
-        Reply::Decimal(text) => match (protocol, text.parse()) {
-            (Protocol::Resp3, Ok(number)) => Value::Double(number),
-            _ => Value::Bytes(text.into_owned().into()),
-        },
-    }
 }
