@@ -1,6 +1,6 @@
 //! From feature level 2 on, prices follow the work that a request really causes.
 
-use pontoon_kv::{Command, CommandError, FeatureLevel, Limits, Outcome, Reply};
+use pontoon_kv::{Command, CommandError, FeatureLevel, Levels, Limits, Outcome, Reply};
 use pontoon_lua::sha1_hex;
 
 use crate::common::*;
@@ -71,5 +71,75 @@ fn a_script_pays_for_converting_binary_texts_in_its_reply() {
             let reply = group.execute(words(&["EVAL", &script, "0"]));
             assert_eq!(reply != CommandError::TOO_MUCH_MEMORY.into(), fits, "{script}");
         }
+    }
+}
+
+/// Runs setup commands and then a transaction, in which `#` stands for a number. Returns how many
+/// more steps the transaction takes if that number is hard to round.
+fn rounding_price(level: FeatureLevel, lines: &str) -> u64 {
+    let [hard, easy] = ["2.2250738585072016301231e-308", "0000002.2250738585072016e-308"].map(|number| {
+        let (mut group, lines) = (Group::at_level(level), lines.replace('#', number));
+        let mut commands = Vec::from_iter(lines.split("; ").map(command));
+        let last = commands.pop().unwrap();
+        for setup in commands {
+            assert!(!matches!(group.execute(setup), Reply::Error(_)), "{lines}");
+        }
+        steps(&mut group, Command::batch([command("DEL other"), last]))
+    });
+    hard - easy
+}
+
+#[test]
+fn only_numbers_that_may_be_hard_to_round_have_a_price() {
+    for (text, steps) in [
+        ("-1.7976931348623157e308", 0),
+        ("0.0000012345678901234567", 0),
+        ("1234567890.123456789", 0),
+        ("12345678901234567890", 1),
+        ("(2.4703282292062327208E-0324", 28),
+        ("12345678901234567890e99999999999999999,12345678901234567890", 30),
+    ] {
+        assert_eq!(pontoon_resp::rounding_steps(text.as_bytes()), steps, "{text}");
+    }
+}
+
+#[test]
+fn commands_pay_for_rounding_numbers() {
+    for lines in [
+        "ZADD k # m",
+        "ZINCRBY k # m",
+        "ZCOUNT k (# 1",
+        "ZRANGE k 0 # BYSCORE",
+        "ZUNION 1 k WEIGHTS #",
+        "GEOADD k # 0 m",
+        "GEOSEARCH k FROMLONLAT 0 0 BYRADIUS # m",
+        "INCRBYFLOAT k #",
+        "INCREX k BYFLOAT #",
+        "HINCRBYFLOAT k f #",
+        "BLMPOP # 1 k LEFT",
+        "EVAL redis.call(unpack(ARGV)) 0 BLPOP k #",
+        "SET k #; INCRBYFLOAT k 1",
+        "SET k #; INCREX k BYFLOAT 1",
+        "HSET k f #; HINCRBYFLOAT k f 1",
+        "RPUSH k #; SORT k",
+    ] {
+        assert!(rounding_price(Levels::KNOWN.highest, lines) >= 25, "{lines}");
+        assert_eq!(rounding_price(FeatureLevel::FIRST, lines), 0, "{lines}");
+    }
+}
+
+#[test]
+fn a_search_pays_each_time_that_it_rounds_a_number() {
+    let setup = "FT.CREATE i SCHEMA n NUMERIC t TAG g GEO; HSET a n # t #; HSET b n # t #";
+    for (line, times) in [
+        ("HSET c n # g #,#", 3),
+        ("FT.SEARCH i @n>$p|@n<$p NOCONTENT PARAMS 2 p # DIALECT 2", 2),
+        ("FT.AGGREGATE i * LOAD 1 @n", 2),
+        ("FT.AGGREGATE i * APPLY @t+@t AS x", 4),
+        ("FT.AGGREGATE i * APPLY abs(@t) AS x", 2),
+        ("FT.AGGREGATE i * GROUPBY 0 REDUCE SUM 1 @t", 2),
+        ("FT.AGGREGATE i * GROUPBY 0 REDUCE SUM 1 @n", 2),
+    ] {
+        assert!(rounding_price(Levels::KNOWN.highest, &format!("{setup}; {line}")) >= 25 * times, "{line}");
     }
 }

@@ -55,6 +55,49 @@ pub fn format_double(number: f64) -> String {
     }
 }
 
+/// A decimal number with at most this many significant digits always parses quickly.
+const QUICK_DIGITS_MAX: usize = 19;
+
+/// Returns the price of parsing all floating-point numbers in a text, beyond that of reading it, in
+/// steps of about a microsecond. Replicas must agree on it, so a change needs a new feature level.
+///
+/// Ordinary numbers are free. Longer ones can be so close to the midpoint of two doubles that
+/// rounding takes arithmetic with as many digits as their mantissas and exponents say.
+#[inline]
+pub fn rounding_steps(text: &[u8]) -> u64 {
+    if text.len() <= QUICK_DIGITS_MAX { 0 } else { rounding_steps_of_long(text) }
+}
+
+fn rounding_steps_of_long(mut text: &[u8]) -> u64 {
+    const DIGITS_PER_STEP: usize = 12;
+    // Further digits can't affect the rounding, and a larger exponent is out of range.
+    const DIGITS_MAX: usize = 800;
+    const EXPONENT_MAX: usize = 330;
+    let ends_mantissa = |byte: &u8| !matches!(byte, b'0'..=b'9' | b'.');
+    let mut steps = 0;
+    while let Some(window) = text.get(..=QUICK_DIGITS_MAX) {
+        // Searching backward skips most bytes of a text without numbers, such as a vector.
+        if let Some(at) = window.iter().rposition(ends_mantissa) {
+            text = &text[at + 1..];
+            continue;
+        }
+        let (mantissa, rest) = text.split_at(text.iter().position(ends_mantissa).unwrap_or(text.len()));
+        text = rest;
+        let significant = mantissa.iter().filter(|byte| **byte != b'.').skip_while(|byte| **byte == b'0');
+        if significant.count() > QUICK_DIGITS_MAX {
+            let exponent = match rest {
+                [b'e' | b'E', b'+' | b'-', digits @ ..] | [b'e' | b'E', digits @ ..] => digits,
+                _ => &[],
+            };
+            let digits = exponent.iter().take_while(|byte| byte.is_ascii_digit());
+            let exponent =
+                digits.fold(0, |sum, digit| EXPONENT_MAX.min(10 * sum + usize::from(digit - b'0')));
+            steps += (mantissa.len().min(DIGITS_MAX) + exponent) / DIGITS_PER_STEP;
+        }
+    }
+    steps as u64
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

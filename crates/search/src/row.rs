@@ -23,7 +23,7 @@ pub use self::{
     builder::{Analyzed, ROW_BYTES_MAX, TERMS_MAX},
     value::{SortValue, Value},
 };
-use crate::{Error, FieldId, FieldKind, Posting, Result, Schema, list, parse_number, posting};
+use crate::{Error, FieldId, FieldKind, Meter, Posting, Result, Schema, list, parse_number, posting};
 
 /// An encoded row. Cloning it is cheap.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,14 +83,24 @@ impl Row {
     }
 
     /// Returns the first value of one of the schema's fields.
-    pub fn sort_value(&self, schema: &Schema, field: FieldId) -> SortValue<'_> {
-        match (SortValue::from_sample(self.section(field).sample), &schema.fields[field].kind) {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the meter's budget is exhausted.
+    pub fn sort_value(
+        &self,
+        schema: &Schema,
+        field: FieldId,
+        meter: &mut impl Meter,
+    ) -> Result<SortValue<'_>> {
+        Ok(match (SortValue::from_sample(self.section(field).sample), &schema.fields[field].kind) {
             (SortValue::Text(digits), FieldKind::Numeric) => {
+                meter.spend_on_floats(digits)?;
                 parse_number(digits).map_or(SortValue::Missing, SortValue::Number)
             }
             (SortValue::Text(_) | SortValue::Number(_), FieldKind::Vector(_)) => SortValue::NotStored,
             (value, _) => value,
-        }
+        })
     }
 
     /// Returns the complete term of a list in which this row has a posting.

@@ -81,6 +81,7 @@ fn pop(call: &mut Call, end: End) -> Result<Reply, Failure> {
 
 /// `BLMPOP timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]`
 fn blmpop(call: &mut Call) -> Result<Reply, Failure> {
+    call.spend_on_floats(&call.args()[0])?;
     BlockingCall::timeout_ms(&call.args()[0])?;
     lists::pop_counted(call, &call.args()[1..])
 }
@@ -96,6 +97,7 @@ fn pop_member(call: &mut Call, direction: Direction) -> Result<Reply, Failure> {
 
 /// `BZMPOP timeout numkeys key [key ...] MIN|MAX [COUNT count]`
 fn bzmpop(call: &mut Call) -> Result<Reply, Failure> {
+    call.spend_on_floats(&call.args()[0])?;
     BlockingCall::timeout_ms(&call.args()[0])?;
     sorted_sets::pop_counted(call, &call.args()[1..])
 }

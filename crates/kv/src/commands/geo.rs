@@ -96,6 +96,7 @@ fn coordinates(position: Position) -> Reply {
 }
 
 fn geoadd(call: &mut Call) -> Result<Reply, Failure> {
+    call.spend_on_float_args(&call.args()[1..])?;
     let (mut add, mut rest) = (Add::default(), &call.args()[1..]);
     while let [option, behind @ ..] = rest {
         match &*Word::new(option) {
@@ -216,6 +217,7 @@ struct Found {
 
 impl<'a> Search<'a> {
     fn new(call: &mut Call, key: &[u8], form: Form) -> Result<Search<'a>, Failure> {
+        call.spend_on_float_args(&call.args()[1..])?;
         Ok(Search {
             form,
             set: load(call, key)?,

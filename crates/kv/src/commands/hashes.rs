@@ -241,12 +241,14 @@ fn hincrby(call: &mut Call) -> Result<Reply, Failure> {
 
 fn hincrbyfloat(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
+    call.spend_on_floats(&args[2])?;
     let delta = Decimal::parse(&args[2]).ok_or(CommandError::new("ERR value is not a valid float"))?;
     if matches!(delta, Decimal::Large(delta) if delta.is_infinite()) {
         return Err(CommandError::new("ERR value is NaN or Infinity").into());
     }
     let (opened, mut hash) = open(call)?;
     let (value, expiry) = value_and_expiry(call, &hash, &args[1])?;
+    call.spend_on_floats(value.as_deref().unwrap_or_default())?;
     let number = value.map_or(Some(Decimal::default()), |value| Decimal::parse(&value));
     let sum = number.ok_or(CommandError::new("ERR hash value is not a float"))?.add(delta);
     let sum = sum.ok_or(CommandError::new("ERR increment would produce NaN or Infinity"))?;

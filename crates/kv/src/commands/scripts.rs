@@ -16,6 +16,7 @@ use pontoon_lua::{
     Bound, Bounds, Failure as ScriptFailure, Flags, Function, Host, Interpreter, Protocol, Script, Stopped,
     Usage, Value, sha1_hex,
 };
+use pontoon_resp::rounding_steps;
 
 use self::{
     budget::{Account, bounds, exceeded, loading_bounds},
@@ -163,7 +164,7 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
         call,
         only_reads,
         user,
-        compared: 0,
+        checking_cost: 0,
         text,
         database,
         failure: None,
@@ -175,8 +176,8 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
         };
         (result, interpreter.cost())
     });
-    let Data { failure, compared, mut account, .. } = host;
-    let charged = account.charge(call, cost + compared);
+    let Data { failure, checking_cost, mut account, .. } = host;
+    let charged = account.charge(call, cost + checking_cost);
     let value = match result {
         Ok(value) => value,
         // As in Redis, an error doesn't undo the script's earlier writes.
@@ -198,8 +199,9 @@ struct Data<'c, 'a, 's> {
     only_reads: bool,
     /// User whose permissions apply to the script.
     user: Option<User>,
-    /// Number of character comparisons with the user's patterns. Each adds 1 to the script cost.
-    compared: u64,
+    /// Script cost of checking commands: 1 for each character that is compared with the user's
+    /// patterns, plus the price of parsing timeouts.
+    checking_cost: u64,
     /// Source of the script or library.
     text: &'c Bytes,
     /// Database of the script's next command. `SELECT` changes it.
@@ -240,6 +242,10 @@ impl Data<'_, '_, '_> {
         let command = Command::new(spec, self.database, &args)?;
         // A script never waits, but the timeout must be valid.
         if spec.has(BLOCKING) && !matches!(spec.keys, Keys::Streams) {
+            if self.call.level() > crate::FeatureLevel::FIRST {
+                self.checking_cost +=
+                    args.iter().map(|arg| rounding_steps(arg)).sum::<u64>() * budget::COST_PER_STEP;
+            }
             command.blocking_call()?;
         }
         Ok(match &self.user {
@@ -253,7 +259,7 @@ impl Data<'_, '_, '_> {
         let denied = self
             .user
             .as_ref()
-            .and_then(|user| user.check_counting(spec, self.database, args, &mut self.compared).err());
+            .and_then(|user| user.check_counting(spec, self.database, args, &mut self.checking_cost).err());
         denied.map_or(Ok(()), |denied| Err(CommandError::from(denied.text_for_script())))
     }
 
@@ -299,7 +305,7 @@ impl Host for Data<'_, '_, '_> {
     }
 
     fn on_usage(&mut self, usage: Usage) -> Result<(), Stopped> {
-        let usage = Usage { cost: usage.cost + self.compared, ..usage };
+        let usage = Usage { cost: usage.cost + self.checking_cost, ..usage };
         self.account.update(self.call, usage).map_err(|failure| self.stop(failure))
     }
 

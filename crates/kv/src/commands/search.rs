@@ -106,6 +106,7 @@ fn alter(call: &mut Call) -> Result<Reply, Failure> {
 
 /// Returns the arguments after the index's name, and charges for parsing them.
 fn schema_arguments<'a>(call: &mut Call<'a, '_>) -> Result<&'a [Bytes], Failure> {
+    call.spend_on_float_args(&call.args()[1..])?;
     let arguments = &call.args()[1..];
     call.spend_on_elements(arguments.iter().map(|argument| 8 + argument.len() as u64).sum())?;
     Ok(arguments)

@@ -178,6 +178,7 @@ impl<'a> Plan<'a> {
         if self.is_alphabetical {
             return Ok(Weight::Text(text));
         }
+        call.spend_on_floats(text.as_deref().unwrap_or_default())?;
         let number = text.map_or(Some(0.0), |text| parse_double(&text));
         Ok(Weight::Number(number.ok_or(NOT_A_NUMBER)?))
     }

@@ -160,6 +160,7 @@ fn add_all(call: &mut Call, add: Add, pairs: &[Bytes]) -> Result<Reply, Failure>
     let (pairs, _) = pairs.as_chunks();
     let mut scores = Vec::with_capacity(pairs.len());
     for [number, member] in pairs {
+        call.spend_on_floats(number)?;
         scores.push((parse_double(number).ok_or(NOT_A_FLOAT)?, member));
     }
     add_scores(call, add, scores)

@@ -351,7 +351,8 @@ fn setrange(call: &mut Call) -> Result<Reply, Failure> {
 fn incrbyfloat(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let opened = call.open(&args[0])?;
-    let (value, delta) = (decimal_of(&opened)?, Decimal::parse(&args[1]).ok_or(NOT_A_FLOAT)?);
+    call.spend_on_floats(&args[1])?;
+    let (value, delta) = (decimal_of(call, &opened)?, Decimal::parse(&args[1]).ok_or(NOT_A_FLOAT)?);
     let sum = value.add(delta).ok_or(CommandError::new("ERR increment would produce NaN or Infinity"))?;
     let text = Bytes::from(sum.to_string());
     call.spend(text.len() as u64 / DIGITS_PER_STEP)?;
@@ -385,11 +386,14 @@ fn integer_of(opened: &OpenKey) -> Result<i64, CommandError> {
 }
 
 /// The decimal number in a key. A missing key counts as 0.
-fn decimal_of(opened: &OpenKey) -> Result<Decimal, CommandError> {
+fn decimal_of(call: &mut Call, opened: &OpenKey) -> Result<Decimal, Failure> {
     match opened.string()? {
         None => Ok(Decimal::default()),
-        Some(Stored::Inline(text)) => Decimal::parse(text).ok_or(NOT_A_FLOAT),
-        Some(_) => Err(NOT_A_FLOAT),
+        Some(Stored::Inline(text)) => {
+            call.spend_on_floats(text)?;
+            Ok(Decimal::parse(text).ok_or(NOT_A_FLOAT)?)
+        }
+        Some(_) => Err(NOT_A_FLOAT.into()),
     }
 }
 

@@ -155,9 +155,11 @@ impl<'q> Columns<'q> {
         let mut record = Vec::with_capacity(self.sources.len());
         for source in &self.sources {
             record.push(match source {
-                Source::Document { is_numeric, .. } => {
-                    loaded.next().flatten().map(|content| value_of(content, *is_numeric))
-                }
+                Source::Document { is_numeric, .. } => loaded
+                    .next()
+                    .flatten()
+                    .map(|content| value_of(context, content, *is_numeric))
+                    .transpose()?,
                 other => other.read(context, id)?,
             });
             context.hold_temporary(record_bytes(&record[record.len() - 1..]))?;
@@ -239,14 +241,15 @@ fn sort_value(context: &mut Context, field: FieldId, id: u64) -> Result<Option<V
     context.spend(2 + field as u64 / 4)?;
     let row = context.row(id)?;
     let definition = &context.schema.fields[field];
-    let value = match row.sort_value(context.schema, field) {
+    let is_numeric = definition.kind == FieldKind::Numeric;
+    let value = match row.sort_value(context.schema, field, context)? {
         SortValue::Missing => None,
         SortValue::Number(number) => Some(Value::Stored(number)),
         SortValue::Text(text) => Some(Value::text(text)),
         SortValue::NotStored => {
             let mut loaded =
                 context.index.load(row.key(), std::slice::from_ref(&definition.path), Matches::First)?;
-            loaded.pop().flatten().map(|content| value_of(content, definition.kind == FieldKind::Numeric))
+            loaded.pop().flatten().map(|content| value_of(context, content, is_numeric)).transpose()?
         }
     };
     match value {
@@ -258,17 +261,20 @@ fn sort_value(context: &mut Context, field: FieldId, id: u64) -> Result<Option<V
     }
 }
 
-fn value_of(content: Content, is_numeric: bool) -> Value {
-    match content {
+fn value_of(context: &mut Context, content: Content, is_numeric: bool) -> Result<Value> {
+    Ok(match content {
         Content::Null => Value::Null,
         Content::Float(number) => Value::Stored(number),
         Content::Integer(integer) => Value::integer(integer),
         Content::Text(text) if is_numeric => match parse_integer(&text) {
             Some(integer) => Value::integer(integer),
-            None => parse_number(&text).map_or(Value::Text(text), Value::Stored),
+            None => {
+                context.spend_on_floats(&text)?;
+                parse_number(&text).map_or(Value::Text(text), Value::Stored)
+            }
         },
         Content::Text(text) => Value::Text(text),
-    }
+    })
 }
 
 /// Whether the JSON text of a non-empty array has a single element, which isn't an array.

@@ -100,7 +100,7 @@ impl Expression {
                 let mut left = first.evaluate(context, record)?;
                 context.spend(operations.len() as u64)?;
                 for (operator, right) in operations {
-                    left = operator.apply(left, || right.evaluate(context, record))?;
+                    left = operator.apply(context, left, |context| right.evaluate(context, record))?;
                 }
                 Ok(left)
             }
@@ -111,16 +111,19 @@ impl Expression {
 impl Operator {
     fn apply(
         self,
+        context: &mut Context,
         left: Option<Value>,
-        right: impl FnOnce() -> Result<Option<Value>>,
+        right: impl FnOnce(&mut Context) -> Result<Option<Value>>,
     ) -> Result<Option<Value>> {
         let is_true = |value: Option<Value>| value.is_some_and(|value| value.is_true());
         let operands = match self {
-            Operator::Or => return Ok(Some(Value::boolean(is_true(left) || is_true(right()?)))),
-            Operator::And => return Ok(Some(Value::boolean(is_true(left) && is_true(right()?)))),
-            _ => left.zip(right()?),
+            Operator::Or => return Ok(Some(Value::boolean(is_true(left) || is_true(right(context)?)))),
+            Operator::And => return Ok(Some(Value::boolean(is_true(left) && is_true(right(context)?)))),
+            _ => left.zip(right(context)?),
         };
         let Some((left, right)) = operands else { return Ok(None) };
+        left.pay_for_number(context)?;
+        right.pay_for_number(context)?;
         let is_equal = || compare(&left, &right) == Ok(Some(Ordering::Equal));
         Ok(Some(match self {
             Operator::Arithmetic(compute) => Value::Computed(compute(number(&left)?, number(&right)?)),

@@ -68,6 +68,7 @@ impl Function {
     pub(super) fn call(self, context: &mut Context, values: &[Value]) -> Result<Value> {
         // Formatting a number is the slowest thing that can happen to a short argument.
         context.spend(8 * values.len() as u64)?;
+        values.iter().try_for_each(|value| value.pay_for_number(context))?;
         let first = &values[0];
         let result = match self {
             Function::Not => Value::boolean(!first.is_true()),

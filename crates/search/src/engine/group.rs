@@ -143,6 +143,7 @@ impl State {
     fn add(&mut self, context: &mut Context, value: Value, record: &Record, copies: u64) -> Result<()> {
         context.spend(1)?;
         let bytes = value.bytes();
+        value.pay_for_number(context)?;
         match (self, value.to_number()) {
             (State::Count(count), _) => *count += copies,
             (State::First { by, best }, _) => {

@@ -38,6 +38,7 @@ impl<'a> Request<'a> {
         mut parse_option: impl FnMut(&str, &mut Arguments<'a>) -> Result<bool>,
     ) -> Result<Self> {
         context.hold(all.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum())?;
+        all.iter().try_for_each(|argument| context.spend_on_floats(argument))?;
         let mut arguments = Arguments::new(all);
         let mut request = Request { text: arguments.value("the query")?, options: QueryOptions::default() };
         request.options.first_pending_field = context.index.first_pending_field();

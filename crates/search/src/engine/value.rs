@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_resp::Reply;
 
 use super::context::Context;
-use crate::{Result, parse_number};
+use crate::{Meter, Result, parse_number};
 
 /// The value of each column for one document or group. `None` is a missing value.
 pub(super) type Record = Vec<Option<Value>>;
@@ -68,6 +68,13 @@ impl Value {
         }
     }
 
+    /// Pays for a later call of [`Value::to_number`].
+    #[inline]
+    pub(super) fn pay_for_number(&self, context: &mut Context) -> Result<()> {
+        if let View::Text(text) = self.view() { context.spend_on_floats(text) } else { Ok(()) }
+    }
+
+    /// Converts the value. The caller must [pay](Value::pay_for_number) first.
     pub(super) fn to_number(&self) -> Option<f64> {
         match self.view() {
             View::Number(number) => Some(number.0),

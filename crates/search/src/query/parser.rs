@@ -286,6 +286,7 @@ impl<'a> Parser<'a> {
         };
         check_length("a parameter", value)?;
         self.meter.hold(4 * value.len())?;
+        self.meter.spend_on_floats(value)?;
         Ok(value)
     }
 

@@ -177,10 +177,12 @@ impl Analyzer<'_> {
                 self.add_term(Kind::Ordered, &number_order(*number).to_be_bytes())
             }
             (FieldKind::Numeric, Value::String(text)) if self.schema.key_type == KeyType::Hash => {
+                self.meter.spend_on_floats(text)?;
                 let number = parse_number(text).ok_or_else(|| invalid("numeric value", text))?;
                 self.add_item(&Value::Number(number))
             }
             (FieldKind::Geo, Value::String(text)) => {
+                self.meter.spend_on_floats(text)?;
                 let point = Point::parse(text).ok_or_else(|| invalid("geo string", text))?;
                 self.add_term(Kind::Ordered, &point.0.to_be_bytes())
             }

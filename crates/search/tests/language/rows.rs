@@ -68,7 +68,8 @@ fn the_encoding_is_frozen() {
         \x09\x01\0\0\0\0\x02\0\x13\0";
     assert_eq!(Row::decode(Bytes::from_static(expected)).as_ref(), Ok(&row));
     assert_eq!(Row::decode(row.encoded().slice(..20)), Err(Error::Corrupt));
-    let values = [0, 1, 2].map(|field| row.sort_value(&schema, field));
+    let values =
+        [0, 1, 2].map(|field| row.sort_value(&schema, field, &mut pontoon_search::Unmetered).unwrap());
     assert_eq!(values, [SortValue::Text(b"Cats"), SortValue::Number(2.0), SortValue::Missing]);
 }
 

@@ -91,6 +91,10 @@ impl Input for Payload<'_, '_, '_> {
         self.call.spend_on_elements(1)
     }
 
+    fn on_float(&mut self, text: &[u8]) -> Result<(), Failure> {
+        self.call.spend_on_floats(text)
+    }
+
     fn on_allocate(&mut self, bytes: u64) -> Result<(), Failure> {
         self.call.hold(bytes as usize)
     }

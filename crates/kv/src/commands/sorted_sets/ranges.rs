@@ -159,7 +159,7 @@ enum Ends<'a> {
 }
 
 impl<'a> Ends<'a> {
-    fn parse(by: By, min: &'a Bytes, max: &'a Bytes) -> Result<Ends<'a>, CommandError> {
+    fn parse(call: &mut Call, by: By, min: &'a Bytes, max: &'a Bytes) -> Result<Ends<'a>, Failure> {
         Ok(match by {
             By::Rank => {
                 for rank in [min, max] {
@@ -167,7 +167,11 @@ impl<'a> Ends<'a> {
                 }
                 Ends::Ranks(min, max)
             }
-            By::Score => Ends::Scores(parse_score_bound(min)?, parse_score_bound(max)?),
+            By::Score => {
+                call.spend_on_floats(min)?;
+                call.spend_on_floats(max)?;
+                Ends::Scores(parse_score_bound(min)?, parse_score_bound(max)?)
+            }
             By::Bytes => Ends::Members(Bound::parse(min)?, Bound::parse(max)?),
         })
     }
@@ -198,7 +202,7 @@ fn select(
     // With `REV`, the maximum comes first, so the bounds are exchanged. Ranks aren't, because `REV`
     // makes them count from the highest score.
     let [min, max] = if is_backward && options.by != By::Rank { [ends[1], ends[0]] } else { ends };
-    let ends = Ends::parse(options.by, min, max)?;
+    let ends = Ends::parse(call, options.by, min, max)?;
     let set = load(call, key)?;
     let range = ends.ranks(call, &set)?;
     let (skipped, max) = options.limit.unwrap_or((0, -1));
@@ -247,7 +251,7 @@ fn zrangestore(call: &mut Call) -> Result<Reply, Failure> {
 
 fn count(call: &mut Call, by: By) -> Result<Reply, Failure> {
     let args = call.args();
-    let ends = Ends::parse(by, &args[1], &args[2])?;
+    let ends = Ends::parse(call, by, &args[1], &args[2])?;
     let set = load(call, &args[0])?;
     let ranks = ends.ranks(call, &set)?;
     Ok(Reply::length(ranks.end - ranks.start))
@@ -255,7 +259,7 @@ fn count(call: &mut Call, by: By) -> Result<Reply, Failure> {
 
 fn remove(call: &mut Call, by: By) -> Result<Reply, Failure> {
     let args = call.args();
-    let ends = Ends::parse(by, &args[1], &args[2])?;
+    let ends = Ends::parse(call, by, &args[1], &args[2])?;
     let (opened, mut set) = open(call, &args[0])?;
     let ranks = ends.ranks(call, &set)?;
     if !ranks.is_empty() {

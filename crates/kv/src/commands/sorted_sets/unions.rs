@@ -148,7 +148,9 @@ impl Plan {
             match &*option {
                 "weights" if how != Combine::Difference && options.len() >= plan.sources.len() => {
                     for (_, weight) in &mut plan.sources {
-                        let parsed = parse_double(options.value()?);
+                        let text = options.value()?;
+                        call.spend_on_floats(text)?;
+                        let parsed = parse_double(text);
                         *weight = parsed.ok_or(CommandError::new("ERR weight value is not a float"))?;
                     }
                 }

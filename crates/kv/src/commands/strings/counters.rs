@@ -36,6 +36,7 @@ enum Numbers {
 ///
 /// Replies with the value, and the change that was made.
 pub(super) fn increx(call: &mut Call) -> Result<Reply, Failure> {
+    call.spend_on_float_args(&call.args()[1..])?;
     let increment = Increment::parse(call)?;
     let numbers = increment.numbers()?;
     if increment.keeps_expiry && increment.time.is_none() {
@@ -45,7 +46,9 @@ pub(super) fn increx(call: &mut Call) -> Result<Reply, Failure> {
     let opened = call.open(&call.args()[0])?;
     let (event, (new, reply)) = match numbers {
         Numbers::Integers(delta, bounds) => ("incrby", increment.add_integer(&opened, delta, bounds)?),
-        Numbers::Decimals(delta, bounds) => ("incrbyfloat", increment.add_decimal(&opened, delta, bounds)?),
+        Numbers::Decimals(delta, bounds) => {
+            ("incrbyfloat", increment.add_decimal(decimal_of(call, &opened)?, delta, bounds)?)
+        }
     };
     let reply = Reply::Array(reply.into());
     call.spend(reply.value_bytes() / DIGITS_PER_STEP)?;
@@ -127,14 +130,8 @@ impl<'a> Increment<'a> {
         Ok((new.map(|new| new.to_string()), [value, change].map(Reply::Integer)))
     }
 
-    fn add_decimal(
-        &self,
-        opened: &OpenKey,
-        delta: Decimal,
-        bounds: [Decimal; 2],
-    ) -> Result<Sum, CommandError> {
+    fn add_decimal(&self, old: Decimal, delta: Decimal, bounds: [Decimal; 2]) -> Result<Sum, CommandError> {
         const INFINITE: CommandError = CommandError::new("ERR applied increment would be Infinity");
-        let old = decimal_of(opened)?;
         if !old.is_finite() {
             return Err(CommandError::new("ERR value cannot be Infinity"));
         }

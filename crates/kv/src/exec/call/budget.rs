@@ -189,6 +189,20 @@ impl Call<'_, '_> {
         }
     }
 
+    /// Counts the work of parsing the floating-point numbers in a text. Call this before parsing.
+    #[inline]
+    pub(crate) fn spend_on_floats(&mut self, text: &[u8]) -> Result<(), Failure> {
+        match pontoon_resp::rounding_steps(text) {
+            steps @ 1.. if self.level() > crate::FeatureLevel::FIRST => self.spend(steps),
+            _ => Ok(()),
+        }
+    }
+
+    /// Like [`Call::spend_on_floats`], for arguments of which any may be a number.
+    pub(crate) fn spend_on_float_args(&mut self, args: &[bytes::Bytes]) -> Result<(), Failure> {
+        args.iter().try_for_each(|arg| self.spend_on_floats(arg))
+    }
+
     /// Counts working memory that the command holds until it ends, and the work of filling it.
     pub(crate) fn hold(&mut self, bytes: usize) -> Result<(), Failure> {
         self.budget.working_bytes += bytes as u64;

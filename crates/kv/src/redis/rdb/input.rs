@@ -31,6 +31,11 @@ pub trait Input {
         Ok(())
     }
 
+    /// Called before a text is parsed as a floating-point number. Return an error to abort.
+    fn on_float(&mut self, _text: &[u8]) -> Result<(), Self::Error> {
+        Ok(())
+    }
+
     /// Called before the parser allocates this many bytes internally. Return an error to abort.
     fn on_allocate(&mut self, _bytes: u64) -> Result<(), Self::Error> {
         Ok(())

@@ -57,11 +57,11 @@ pub fn read_value<I: Input>(
         9 => read_packed(input, Packing::Zipmap, field, visit),
         10 => read_packed(input, Packing::Ziplist, element, visit),
         11 => read_packed(input, Packing::Intset, member, visit),
-        12 => read_packed(input, Packing::Ziplist, scored_member, visit),
+        12 => read_packed_scores(input, Packing::Ziplist, visit),
         13 => read_packed(input, Packing::Ziplist, field, visit),
         14 => (0..input.length()?).try_for_each(|_| read_packed(input, Packing::Ziplist, element, visit)),
         16 => read_packed(input, Packing::Listpack, field, visit),
-        17 => read_packed(input, Packing::Listpack, scored_member, visit),
+        17 => read_packed_scores(input, Packing::Listpack, visit),
         18 => (0..input.length()?).try_for_each(|_| match input.length()? {
             1 => input.string().and_then(|text| visit(input, Part::Element(text))),
             2 => read_packed(input, Packing::Listpack, element, visit),
@@ -103,6 +103,21 @@ fn read_packed<I: Input, const N: usize>(
     Ok(())
 }
 
+/// Reads a packed string of members and their scores.
+fn read_packed_scores<I: Input>(
+    input: &mut I,
+    packing: Packing,
+    visit: &mut impl FnMut(&mut I, Part) -> Result<(), I::Error>,
+) -> Result<(), I::Error> {
+    let mut elements = packing.read(input)?;
+    while !elements.is_empty() {
+        let (member, score) = (elements.next(input)?, elements.next(input)?);
+        input.on_float(&score)?;
+        visit(input, scored(member, parse_double(&score))?)?;
+    }
+    Ok(())
+}
+
 fn element([element]: [Bytes; 1]) -> Result<Part, Malformed> {
     Ok(Part::Element(element))
 }
@@ -120,10 +135,6 @@ fn expiring_field([field, value, time]: [Bytes; 3]) -> Result<Part, Malformed> {
     Ok(Part::Field(field, value, (time_ms > 0).then_some(time_ms)))
 }
 
-fn scored_member([member, score]: [Bytes; 2]) -> Result<Part, Malformed> {
-    scored(member, parse_double(&score))
-}
-
 fn scored(member: Bytes, score: Option<f64>) -> Result<Part, Malformed> {
     let score = score.filter(|score| !score.is_nan()).ok_or(Malformed::Bytes("a score is not a number"))?;
     Ok(Part::Scored(member, score))
@@ -135,7 +146,11 @@ fn score_of_text<I: Input>(input: &mut I) -> Result<Option<f64>, I::Error> {
         253 => None,
         254 => Some(f64::INFINITY),
         255 => Some(f64::NEG_INFINITY),
-        len => parse_double(&input.take(len.into())?),
+        len => {
+            let text = input.take(len.into())?;
+            input.on_float(&text)?;
+            parse_double(&text)
+        }
     })
 }
 
