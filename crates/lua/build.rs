@@ -210,6 +210,13 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
            luaD_throw(L, LUA_ERRMEM);
          }",
     ),
+    // `strtod` takes about 100 ns for a short number, and up to 500 ns if it has an exponent.
+    (
+        "lvm.c",
+        "if (ttisnumber(obj)) return obj;",
+        1,
+        r#"if (ttisstring(obj)) luai_surcharge(strpbrk(svalue(obj), "eE") ? 36 : 8);"#,
+    ),
     ("lvm.c", "l += len; ll -= len; r += len; lr -= len;", 1, "luai_surcharge(1);"),
     ("lvm.c", "luai_numsub(nvalue(ra), nvalue(pstep)));", 1, "if (luai_strict) luai_countwork(L);"),
 ];

@@ -143,3 +143,14 @@ fn a_search_pays_each_time_that_it_rounds_a_number() {
         assert!(rounding_price(Levels::KNOWN.highest, &format!("{setup}; {line}")) >= 25 * times, "{line}");
     }
 }
+
+#[test]
+fn lua_pays_for_arithmetic_on_strings() {
+    let mut group = Group::new();
+    let mut price = |operand| {
+        let script = format!("local s = {operand} for i = 1, 8000 do local _ = -s end");
+        steps(&mut group, words(&["EVAL", &script, "0"]))
+    };
+    assert!(price("'0.1'") > 3 * price("0.1"));
+    assert!(price("'1e-308'") > 10 * price("1e-308"));
+}
