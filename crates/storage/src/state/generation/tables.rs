@@ -38,9 +38,10 @@ impl Generation {
                 self.records.evict_last_flush(&keys);
             }
             drop(memtables);
+            // Whoever sees the new durable index must also see the sizes of its tables.
+            self.update_tree_size();
             self.watermarks.on_durable(memtable.hold.last);
             flushing.unlock_fair();
-            self.update_tree_size();
             self.announce_durable();
             self.vectors.evict_idle(self.vectors.now(), &self.records);
             self.records.evict_excess();
