@@ -162,5 +162,5 @@ fn try_recover(data: &Path, history: &History, expected: &Expected, go_on: bool)
 
 /// A temporary directory, in memory if possible. The test doesn't depend on this machine's disk.
 fn fast_directory() -> TempDir {
-    tempfile::tempdir_in(pontoon_watchdog::fast_temp_dir(2 << 30)).expect("a directory")
+    tempfile::tempdir_in(pontoon_watchdog::fast_temp_dir(32 << 20)).expect("a directory")
 }
