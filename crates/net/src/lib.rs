@@ -2,11 +2,13 @@
 //!
 //! The crate protects listening ports against [`unauthenticated`] and vanished clients, and
 //! multiplexes a proxy's links as [`Stream`]s over one [`Transport`] per server. It also sets up
-//! [`tls`], and keeps certificates and passwords current ([`Reloaded`]).
+//! [`tls`], keeps certificates and passwords current ([`Reloaded`]), and divides [`memory`] among
+//! clients.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
+pub mod memory;
 pub mod multiplexer;
 mod reload;
 mod socket;
