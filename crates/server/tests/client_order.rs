@@ -9,8 +9,12 @@ use bytes::BytesMut;
 use pontoon_kv::{Command, Database, Guard, Refusal, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{Protocol, Reply};
-use pontoon_server::core::{Inbox, reactor::Network};
+use pontoon_server::core::{
+    Inbox,
+    reactor::{Network, Reactor},
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::{runtime::Handle, sync::oneshot};
 
 use crate::client_support::{
     Client, Rng, Server, TIMEOUT, command, execute, frame, server_and_client, settings,
@@ -268,6 +272,32 @@ async fn connections_on_several_network_threads_are_all_answered() {
     server.stop.send_replace(true);
     tokio::time::timeout(TIMEOUT, server.serving).await.expect("in time").expect("no panic");
     tokio::task::spawn_blocking(|| network.stop()).await.expect("all threads end");
+}
+
+#[tokio::test]
+async fn a_greeting_waits_for_writes_abandoned_on_other_threads() {
+    let (sender, inbox) = Inbox::new(1024);
+    let other = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let threads = [Handle::current(), other.handle().clone()];
+    let reactors = threads.clone().map(|thread| Reactor::start(thread, sender.clone()));
+    let (_end, ended) = oneshot::channel::<()>();
+    std::thread::spawn(move || other.block_on(ended));
+    let server = Server::on(reactors.into(), settings(), inbox).await;
+    // Connections alternate between the threads, starting with the other one.
+    let old = server.send(frame(&["INCR", "n"])).await;
+    server.next_requests(1).await;
+    let (resume, resumed) = std::sync::mpsc::channel::<()>();
+    let (pause, paused) = oneshot::channel();
+    threads[1].spawn(async move { (pause.send(()), resumed.recv()) });
+    paused.await.expect("the thread is running");
+    drop(old);
+    let mut new = server.send("PING\r\nCLIENT SETINFO lib-name shop\r\n").await;
+    new.expect("+PONG\r\n").await;
+    drop(resume);
+    let (ticket, request) = server.next_requests(1).await.remove(0);
+    assert_eq!(request, Request::Plain(Command::barrier()));
+    server.answer(ticket, Reply::Ok);
+    new.expect("+OK\r\n").await;
 }
 
 #[tokio::test]

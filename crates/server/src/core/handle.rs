@@ -217,6 +217,10 @@ impl CoreHandle {
         &self.shared.corrupt_keys
     }
 
+    pub(crate) fn reactors(&self) -> &[Arc<Reactor>] {
+        &self.shared.reactors
+    }
+
     fn reactor(&self, connection: u32) -> &Arc<Reactor> {
         &self.shared.reactors[connection as usize % self.shared.reactors.len()]
     }

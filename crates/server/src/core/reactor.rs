@@ -203,6 +203,15 @@ impl Reactor {
         tokio::task::yield_now().await;
     }
 
+    /// Resolves once this thread has handled the socket events that have already occurred.
+    pub(crate) fn catch_up(&self) -> impl Future + use<> {
+        self.runtime.spawn(async {
+            // Each yield polls the sockets. A new connection needs the first to register its own.
+            tokio::task::yield_now().await;
+            tokio::task::yield_now().await;
+        })
+    }
+
     /// Pauses a task that has run for a while, so that other tasks of this thread can run. Only one
     /// paused task resumes per poll of the sockets. So a short task, such as that of another
     /// member's connection, waits for one long task, not for all.

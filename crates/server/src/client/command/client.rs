@@ -1,6 +1,6 @@
 //! `CLIENT`: inspects and manages the current connection and connections on all servers.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, task::Context, time::Duration};
 
 use bytes::Bytes;
 use pontoon_connection::{Progress, Task};
@@ -304,11 +304,26 @@ pub(super) fn rename(name: &Bytes, state: &ConnectionState) -> Result<(), Reject
 /// and `AUTH` aren't delayed, because operators need them during an outage.
 fn greet(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     let reply = set_info(words, state, service)?;
-    if state.proxy.is_some() || Arc::strong_count(&service.abandoned) == 1 {
+    if state.proxy.is_some() {
         return Ok(Action::Reply(reply));
     }
-    Ok(Action::Task(Task::after_answer(Request::Plain(Command::barrier()), |_, _| {
-        Progress::Replies(vec![reply])
+    // The thread of the old connection may not have noticed yet that it's closed.
+    let mut threads: Vec<_> =
+        service.core.reactors().iter().map(|thread| Box::pin(thread.catch_up())).collect();
+    Ok(Action::Task(Task::new(move |state: &mut ConnectionState, wakeup| {
+        if wakeup.answer.is_some() {
+            return Progress::Replies(vec![reply.clone()]);
+        }
+        let mut context = Context::from_waker(wakeup.waker);
+        let was_catching_up = !threads.is_empty();
+        threads.retain_mut(|thread| thread.as_mut().poll(&mut context).is_pending());
+        if !was_catching_up || !threads.is_empty() {
+            Progress::Wait(None)
+        } else if Arc::strong_count(&state.service.abandoned) > 1 {
+            Progress::Submit(Request::Plain(Command::barrier()))
+        } else {
+            Progress::Replies(vec![reply.clone()])
+        }
     })))
 }
 
