@@ -216,7 +216,8 @@ pub(super) fn admit(
     thread: Option<&Arc<Reactor>>,
 ) -> Option<Admitted> {
     let connections_max = connections_max(service.settings.connections_max, is_local(address, local_address));
-    if !service.unauthenticated.make_room(Arc::strong_count(&service.places) - 1, connections_max) {
+    let places = service.places.lock();
+    if !service.unauthenticated.make_room(Arc::strong_count(&places) - 1, connections_max) {
         service.core.metrics().refused.add(1);
         return None;
     }
@@ -226,7 +227,7 @@ pub(super) fn admit(
     let must_authenticate = service.tls.is_some() || !service.users().default_user().is_open();
     let id = service.settings.node.0 << NODE_SHIFT | u64::from(core.id());
     Some(Admitted {
-        place: service.places.clone(),
+        place: places.clone(),
         client: service.clients.add(id, address, local_address, file_descriptor),
         unauthenticated: must_authenticate.then(|| service.unauthenticated.enter()),
         core,

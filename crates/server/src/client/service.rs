@@ -6,6 +6,7 @@ use std::{
     time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use pontoon_admin::{Proxy, SlowReport};
 use pontoon_connection::protocol::{Role, Status};
 use pontoon_kv::{
@@ -70,8 +71,8 @@ pub struct Service {
     pub(crate) admission: Admission,
     /// Reference count of the direct clients that disconnected with requests in flight.
     pub(crate) abandoned: Arc<()>,
-    /// Reference count of the open connections and streams.
-    pub(crate) places: Arc<()>,
+    /// Reference count of the open connections and streams. The lock serializes admissions.
+    pub(crate) places: Mutex<Arc<()>>,
     pub(crate) access_log: AccessLog,
     /// Connections that haven't authenticated yet, by a certificate or a password.
     pub(crate) unauthenticated: Arc<UnauthenticatedList>,
@@ -115,7 +116,7 @@ impl Service {
             clients: Arc::default(),
             stream_addresses: Arc::default(),
             abandoned: Arc::default(),
-            places: Arc::default(),
+            places: Mutex::default(),
             access_log: AccessLog::default(),
             adjustable: Adjustable::default(),
             settings,
