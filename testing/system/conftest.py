@@ -36,7 +36,10 @@ def pytest_pyfunc_call(pyfuncitem):
 @pytest.fixture
 def new_cluster(pontoon, teardown, request, monkeypatch):
     """Creates clusters with the given server flags, and checks them for crashes and divergence at teardown."""
-    if not any(map(request.node.get_closest_marker, ["nightly", "release"])):
+    is_long = any(map(request.node.get_closest_marker, ["nightly", "release"]))
+    # Most production servers have several, which a small machine wouldn't test.
+    os.environ.setdefault("PONTOON_NETWORK_THREADS", "4" if is_long else "2")
+    if not is_long:
         # At the default rate, a short test would end before the first comparison.
         monkeypatch.setenv("PONTOON_CONSISTENCY_CHECK_RATE", "128MiB")
     ports = itertools.count(PORT, 100)

@@ -59,7 +59,8 @@ class Suite:
         self.port, self.target, self.compares = cluster.port, target, compares
         self.directory = directory = cluster.directory
         if target != "redis":
-            cluster.up("--key-bytes-max", "128KiB")
+            # The suite assumes that requests on different connections run in the order in which they were sent.
+            cluster.up("--key-bytes-max", "128KiB", "--network-threads", 1)
         parts = ["--wildcards", "*/tests", "*/src/version.h", "*/src/commands"]
         run("tar", "-xzf", TOOLS / "redis-suite/valkey.tar.gz", "--strip-components", 1, *parts, cwd=directory)
         switches = [short, short or target == "redis" or compares]

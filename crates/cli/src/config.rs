@@ -133,7 +133,7 @@ mod tests {
              --admin-names a,b --admin-login-without-tls \
              --insecure --reset-default-user --log-level debug --log-format json \
             --cluster 1=127.0.0.1:3,2=127.0.0.1:2 --cluster-name c --key-bytes-max 1KiB --value-bytes-max 2KiB \
-            --sessions-max 3 --session-window 4 --session-ttl 5s --connections-max 6 --request-timeout 7s \
+            --sessions-max 3 --session-window 4 --session-ttl 5s --connections-max 6 --network-threads 16 --request-timeout 7s \
             --snapshot-log-bytes 8KiB --memory-bytes 9GiB --store-bytes 10MiB --tick-ms 11 --heartbeat-ticks 12 --election-ticks 26 \
             --disk-timeout 14s --drain-time 15s --no-moving --no-file-check --fault-hang-file hang --fault-fsync-delay-ms 13"
         );
@@ -141,7 +141,7 @@ mod tests {
                     admin-names = ['a', 'b']\nadmin-login-without-tls = true\n\
              password = 'p'\ninsecure = true\nreset-default-user = true\nlog-level = 'debug'\nlog-format = 'json'\n\
             cluster-name = 'c'\nsecret = '0123456789abcdef'\nkey-bytes-max = 1024\nvalue-bytes-max = '2KiB'\nsessions-max = 3\nsession-window = 4\n\
-            session-ttl = '5s'\nconnections-max = 6\nrequest-timeout = '7s'\nsnapshot-log-bytes = 8192\nmemory-bytes = '9GiB'\n\
+            session-ttl = '5s'\nconnections-max = 6\nnetwork-threads = 16\nrequest-timeout = '7s'\nsnapshot-log-bytes = 8192\nmemory-bytes = '9GiB'\n\
             store-bytes = '10MiB'\ntick-ms = 11\nheartbeat-ticks = 12\nelection-ticks = 26\n\
             disk-timeout = '14s'\ndrain-time = '15s'\nno-moving = true\nno-file-check = true\nfault-hang-file = 'hang'\nfault-fsync-delay-ms = 13\n\
             [cluster]\n1 = '127.0.0.1:3'\n2 = '127.0.0.1:2'\n";

@@ -121,6 +121,7 @@ fn an_out_of_range_setting_is_reported_with_its_range() {
     for (flag, value, range) in [
         ("--id", "0", "from 1"),
         ("--tick-ms", "0", "from 1 to 1000"),
+        ("--network-threads", "0", "from 1 to"),
         ("--connections-max", "0", "from 1 to"),
         ("--request-timeout", "1ms", "from 10 to 600000 ms"),
         ("--value-bytes-max", "1GiB", "from 1 to 128MiB"),

@@ -40,8 +40,9 @@ fn hostile_clients_do_not_stop_others() {
     let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
     // Elections start after 1.6 s without a heartbeat. On a busy machine, the default of 0.4 s
-    // could pass between two of them.
-    let mut cluster = Cluster::start(3, &["--election-ticks", "64", "--memory-bytes", "4GiB"]);
+    // could pass between two of them. With one thread, every client competes with the heartbeats.
+    let flags = ["--election-ticks", "64", "--memory-bytes", "4GiB", "--network-threads", "1"];
+    let mut cluster = Cluster::start(3, &flags);
     let leader = cluster.await_leader();
     let term = cluster.figure(leader, "raft_term").unwrap();
     let (other, restarted) = (leader % 3 + 1, (leader + 1) % 3 + 1);

@@ -133,3 +133,12 @@ fn replies_waiting_for_a_transport_cause_no_evictions() {
     }
     assert!(text(&clients[0].ask("INFO stats")).contains("evicted_clients:0\r\n"));
 }
+
+#[test]
+fn test_servers_have_several_network_threads_by_default() {
+    for (flags, threads) in [(&[][..], 2), (&["--network-threads", "1"], 1)] {
+        let cluster = Cluster::start(1, flags);
+        let info = text(&cluster.connect(1).ask("INFO server"));
+        assert!(info.contains(&format!("network_threads:{threads}\r\n")), "{info}");
+    }
+}

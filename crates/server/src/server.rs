@@ -8,7 +8,6 @@ mod start_error;
 use std::{
     io,
     net::{SocketAddr, TcpListener},
-    num::NonZero,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -89,7 +88,7 @@ impl Server {
     /// [`StartError::is_temporary`].
     pub fn start(mut settings: Settings, is_canceled: impl Fn() -> bool) -> Result<Server, StartError> {
         let (inbox, events) = Inbox::new(INBOX_LEN_MAX);
-        let network = Network::start(network_threads(), &inbox).map_err(StartError::new)?;
+        let network = Network::start(settings.network_threads, &inbox).map_err(StartError::new)?;
         let core = CoreHandle::new(network.reactors().to_vec());
         let runtime = network.reactors()[0].runtime();
         // Open the ports before the data directory. If a port is in use, the directory stays
@@ -297,13 +296,6 @@ impl Server {
         }
         self
     }
-}
-
-/// Number of network threads: half of the CPU cores, up to 8. The other cores are for the
-/// threads of the log and the state.
-fn network_threads() -> NonZero<usize> {
-    let cores = thread::available_parallelism().map_or(2, NonZero::get);
-    NonZero::new((cores / 2).clamp(1, 8)).expect("it is at least one")
 }
 
 /// Opens the peer port. If the default port is in use, a server without other members

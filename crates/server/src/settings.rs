@@ -6,7 +6,9 @@ mod memory;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    num::NonZero,
     path::PathBuf,
+    thread,
     time::Duration,
 };
 
@@ -119,6 +121,8 @@ pub struct Settings {
     pub insecure: bool,
     /// Maximum number of client connections. Further clients get an error and are disconnected.
     pub connections_max: usize,
+    /// Number of threads that serve sockets.
+    pub network_threads: NonZero<usize>,
     /// Maximum memory of all client connections together, in bytes. Beyond it, connections are
     /// closed, starting with those of clients that read no replies.
     pub client_memory_bytes_max: usize,
@@ -198,6 +202,7 @@ impl Settings {
             resets_default_user: false,
             insecure: false,
             connections_max: 10_000,
+            network_threads: default_network_threads(),
             client_memory_bytes_max: 0,
             request_timeout: pontoon_connection::REQUEST_TIMEOUT_DEFAULT,
             snapshot_log_bytes: Some(LOG_BYTES_DEFAULT),
@@ -373,6 +378,12 @@ fn named(listen: &str, bound: SocketAddr) -> String {
         }
         _ => bound.to_string(),
     }
+}
+
+/// Half of the CPU cores, up to 8. The other cores are for the log and the state machine.
+fn default_network_threads() -> NonZero<usize> {
+    let cores = thread::available_parallelism().map_or(2, NonZero::get);
+    NonZero::new((cores / 2).min(8)).unwrap_or(NonZero::<usize>::MIN)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    num::NonZero,
     ops::RangeInclusive,
     path::{Path, PathBuf},
     time::Duration,
@@ -111,6 +112,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
             raw.connections_max.unwrap_or(defaults.connections_max as u64),
             1..=1_000_000,
         )? as usize,
+        network_threads: raw.network_threads.map_or(Ok(defaults.network_threads), network_threads)?,
         request_timeout: span(
             "--request-timeout",
             raw.request_timeout,
@@ -401,6 +403,11 @@ fn size(
 
 fn number(setting: &str, value: u64, range: RangeInclusive<u64>) -> Result<u64, String> {
     within(setting, value, range, "")
+}
+
+fn network_threads(count: u64) -> Result<NonZero<usize>, String> {
+    let count = number("--network-threads", count, 1..=64)?;
+    Ok(NonZero::new(count as usize).expect("the range starts at 1"))
 }
 
 fn within(setting: &str, value: u64, range: RangeInclusive<u64>, unit: &str) -> Result<u64, String> {

@@ -172,6 +172,8 @@ settings! {
         /// Maximum number of client connections. At the limit, a new connection replaces an
         /// unauthenticated one, or is rejected with an error if all are authenticated.
         connections_max: Option<u64> { value_name = "N" } = DEFAULTS.connections_max;
+        /// Number of threads that serve connections.
+        network_threads: Option<u64> { value_name = "N" } = "half of the CPU cores, up to 8";
         /// How long a request may take before the client gets an error, which says whether the
         /// request may have been executed. A large write may first wait up to the same time for
         /// memory. Writes that are already in the log don't time out while a long write is

@@ -163,6 +163,8 @@ impl Cluster {
                 .args(&self.extra)
                 // Flush timing must not depend on how much memory this machine has.
                 .env("PONTOON_STORE_BYTES", "192MiB")
+                // Most production servers have several, which a small machine wouldn't test.
+                .env("PONTOON_NETWORK_THREADS", "2")
                 // With the default, each start would fill 32 MiB of log files with zeros.
                 .env("PONTOON_SNAPSHOT_LOG_BYTES", "16MiB")
                 .stdin(Stdio::piped())

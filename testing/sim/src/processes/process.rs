@@ -28,6 +28,7 @@ impl Process {
         let (port, peer_port) = (free_port()?, free_port()?);
         let flags = vec![
             "serve".to_string(),
+            "--network-threads=2".to_string(),
             "--stop-on-stdin-eof".to_string(),
             format!("--id={id}"),
             format!("--data={}", directory.join(format!("data-{id}")).display()),

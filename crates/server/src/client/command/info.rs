@@ -134,6 +134,7 @@ fn server(state: &ConnectionState) -> Fields {
         field("pontoon_version", &service.settings.build.version),
         field("os", std::env::consts::OS),
         field("arch_bits", usize::BITS),
+        field("network_threads", service.core.reactors().len()),
         field("process_id", std::process::id()),
         field("run_id", service.core.members().run_id()),
         field("tcp_port", service.listen.port()),
