@@ -27,6 +27,9 @@ pub const PROGRESS_PERIOD: Duration = Duration::from_secs(2);
 /// The minimum progress per period of the transfer that all others are waiting for.
 const FINISHER_PROGRESS_BYTES_MIN: usize = 256 << 10;
 
+/// How long an overfull pool waits for a complete transfer's memory before it risks an eviction.
+const OVERFULL_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// A client's state, as reported to the pool.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Holding {
@@ -136,6 +139,13 @@ impl Pool {
         }
     }
 
+    /// Notes that a client's complete transfers have been processed, so nobody should wait for it
+    /// to free more memory.
+    pub fn settle(&mut self, id: u64) {
+        self.finisher
+            .take_if(|finisher| matches!(finisher, Finisher::Draining { id: own, .. } if *own == id));
+    }
+
     /// Forgets a client, and frees its memory.
     pub fn remove(&mut self, id: u64) {
         if let Some(ticket) = self.update(id, std::mem::take).ticket {
@@ -197,11 +207,12 @@ impl Pool {
             None => true,
             Some(Finisher::Receiving(_)) => false,
             // Complete transfers mustn't pile up to the hard limit. But some stay indefinitely, for
-            // example in an open transaction.
+            // example in a blocking command.
             Some(Finisher::Draining { id, bytes, since }) => {
+                let patience = if self.bytes <= self.capacity { PROGRESS_PERIOD } else { OVERFULL_WAIT_MAX };
                 self.bytes <= self.capacity / 8 * 7
                     || self.clients[&id].held <= bytes / 2
-                    || now.saturating_duration_since(since) >= PROGRESS_PERIOD
+                    || now.saturating_duration_since(since) >= patience
             }
         }
     }
@@ -234,3 +245,6 @@ pub struct Review {
     /// Clients that make too little progress. Close and [remove](Pool::remove) them.
     pub close: Vec<u64>,
 }
+
+#[cfg(test)]
+mod tests;
