@@ -131,6 +131,10 @@ fn replies_waiting_for_a_transport_cause_no_evictions() {
         clients.iter_mut().for_each(|client| client.send(b"GET page\r\n").unwrap());
         assert!(clients.iter_mut().all(|client| client.receive() == Some(bulk(&page))));
     }
+    let pipeline = b"GET page\r\n".repeat(10);
+    clients.truncate(120);
+    clients.iter_mut().for_each(|client| client.send(&pipeline).unwrap());
+    assert!(clients.iter_mut().all(|client| (0..10).all(|_| client.receive() == Some(bulk(&page)))));
     assert!(text(&clients[0].ask("INFO stats")).contains("evicted_clients:0\r\n"));
 }
 

@@ -11,7 +11,10 @@ use std::{
 use bytes::Bytes;
 use pontoon_kv::Reply;
 use pontoon_replica::{Answer, NotExecuted};
-use pontoon_server::{Settings, core::Event};
+use pontoon_server::{
+    Settings,
+    core::{Event, Inbox, reactor::Network},
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::client_support::{Client, Server, TIMEOUT, frame, pass, server_and_client, settings};
@@ -180,7 +183,10 @@ async fn long_waiting_requests_retain_no_buffers() {
 
 #[tokio::test]
 async fn a_burst_of_uploads_waits_instead_of_being_evicted() {
-    let server = Server::with(Settings { client_memory_bytes_max: 4 * MIB, ..settings() }, 1024).await;
+    let (sender, inbox) = Inbox::new(1024);
+    let network = Network::start(8.try_into().unwrap(), &sender).unwrap();
+    let settings = Settings { client_memory_bytes_max: 4 * MIB, ..settings() };
+    let server = Server::on(network.reactors().to_vec(), settings, inbox).await;
     answer_all(&server, Reply::Ok);
     let request = [&b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$500000\r\n"[..], &[b'v'; 500_000], b"\r\n"].concat();
     let mut clients = Vec::new();
@@ -199,16 +205,37 @@ async fn a_burst_of_uploads_waits_instead_of_being_evicted() {
 }
 
 #[tokio::test]
-async fn an_abandoned_upload_loses_its_reservation() {
+async fn announcing_an_upload_takes_no_memory_from_others() {
     let server = Server::with(Settings { client_memory_bytes_max: 4 * MIB, ..settings() }, 1024).await;
     answer_all(&server, Reply::Ok);
     let _idle = server.send(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000000\r\n").await;
     let request = [&b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$20000\r\n"[..], &[b'v'; 20_000], b"\r\n"].concat();
-    // If each of these waited for the idle client, they would take four minutes.
     let uploads = async {
-        for _ in 0..500 {
+        for _ in 0..50 {
             assert_eq!(server.send(&request).await.stream.read_u8().await.unwrap(), b'+');
         }
     };
     tokio::time::timeout(TIMEOUT, uploads).await.unwrap();
+    assert_eq!(server.connect().await.figure("stats", "evicted_clients").await, 0);
+}
+
+#[tokio::test]
+async fn a_stalled_upload_is_closed_once_another_waits_for_it() {
+    let server = Server::with(Settings { client_memory_bytes_max: 4 * MIB, ..settings() }, 1024).await;
+    answer_all(&server, Reply::Ok);
+    let request = frame(&["SET", "k", &"v".repeat(3 * MIB + MIB / 2)]);
+    let (mut observer, mut stalled) = (server.connect().await, server.send(&request[..3 * MIB]).await);
+    while observer.figure("stats", "total_net_input_bytes").await < 3 * MIB {}
+    observer.ask(&["SET", "k", &"v".repeat(50_000)], "+OK\r\n").await;
+    assert_eq!(observer.figure("stats", "evicted_clients").await, 0);
+    observer.ask(&["SET", "k", &"v".repeat(MIB)], "+OK\r\n").await;
+    stalled.expect_closed().await;
+}
+
+#[tokio::test]
+async fn a_large_transaction_does_not_wait_for_its_own_memory() {
+    let server = Server::with(Settings { client_memory_bytes_max: MIB, ..settings() }, 1024).await;
+    let writes = frame(&["SET", "k", &"v".repeat(20_000)]).repeat(200);
+    let mut client = server.send([frame(&["MULTI"]), writes].concat()).await;
+    client.expect(format!("+OK\r\n{}", "+QUEUED\r\n".repeat(200))).await;
 }

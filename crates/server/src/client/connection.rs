@@ -150,7 +150,9 @@ struct Connection<'a> {
     /// Set until the client has authenticated, if the server requires that.
     unauthenticated: Option<Unauthenticated>,
     input: Input,
-    upload: Upload<'a>,
+    upload: Upload,
+    /// The bytes that the client has sent or read, for [`Share::set_progress`].
+    progress: u64,
     /// The version of the cluster's limits that `input` has.
     limits_version: Option<u32>,
     memory: Share<'a>,
@@ -172,6 +174,10 @@ struct Connection<'a> {
 /// when the client disconnects, and doesn't pop elements that nobody would receive.
 const BLOCKED_INPUT_BYTES_MAX: usize = 64 << 10;
 
+/// While other streams of its transport wait for memory, a stream gets only a sixteenth of its
+/// window. That slowdown isn't the client's fault, so its bytes count for more.
+const STREAM_PROGRESS_FACTOR: u64 = 16;
+
 /// The event that lets a connection process its next request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Next {
@@ -181,6 +187,8 @@ enum Next {
     Progress,
     /// The client takes the messages that were published before its request.
     Messages,
+    /// Memory is granted for more of an upload.
+    Memory,
     /// No event: the connection has more to do, for example after its time slice has ended.
     Turn,
 }
@@ -218,6 +226,7 @@ impl<'a> Connection<'a> {
             },
             memory: service.core.memory().open(),
             upload: Upload::None,
+            progress: 0,
             limits_version: None,
             large_reply_bytes: 0,
             in_transit: Vec::new(),
@@ -261,7 +270,7 @@ impl<'a> Connection<'a> {
             {
                 self.on_written(written?)?;
             }
-            self.count_memory();
+            self.count_memory(next);
             if let Some(end) = self.machine.end(&self.host) {
                 break end;
             }
@@ -344,8 +353,6 @@ impl<'a> Connection<'a> {
             && let Poll::Ready(permit) = permit.as_mut().poll(context)
         {
             self.on_permit(permit);
-        } else if self.upload.poll_changed(context).is_ready() {
-            self.advance_upload();
         } else if self.host.delay.as_mut().is_some_and(|delay| delay.as_mut().poll(context).is_ready()) {
             self.host.delay = None;
         } else if !self.interrupt.is_raised() {
@@ -396,6 +403,7 @@ impl<'a> Connection<'a> {
     /// Handles a read from the socket. 0 bytes mean that the client has closed its side.
     fn on_read(&mut self, bytes: usize) {
         self.host.core.reactor.counters.received_bytes.add(bytes as u64);
+        self.progress += bytes as u64 * if self.multiplexed.is_some() { STREAM_PROGRESS_FACTOR } else { 1 };
         self.input.on_read(bytes);
     }
 
@@ -404,6 +412,7 @@ impl<'a> Connection<'a> {
         if self.multiplexed.is_none() {
             self.host.core.reactor.counters.sent_bytes.add(bytes as u64);
         }
+        self.progress += bytes as u64;
         self.host.output.on_written(bytes)
     }
 }

@@ -118,6 +118,7 @@ impl Listener {
         // An error means that the sender was dropped, which is a stop as well.
         let mut stopped = pin!(async move { drop(stop.wait_for(|stop| *stop).await) });
         let mut measuring = pin!(service.statistics.measure_rate(&service.core));
+        let mut supervising = pin!(service.core.memory().supervise());
         let mut answering = pin!(service.answer_members());
         let mut reporting = pin!(super::command::report_subscriptions(&service));
         let (mut port, mut notices) = (self.port, service.core.notices());
@@ -145,6 +146,7 @@ impl Listener {
                 Some(ended) = connections.tasks.join_next() => log_panic(ended),
                 () = &mut answering => {}
                 () = &mut reporting => {}
+                () = &mut supervising => {}
                 () = &mut measuring => {}
                 () = &mut stopped => break,
             }

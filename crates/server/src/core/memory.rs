@@ -6,7 +6,7 @@
 //! - **Large replies** may be those of executed writes, so closing their connections loses data.
 //!   Above their limit, the threads that make replies [wait](Pacer) until clients have read some.
 //!   Only clients that read nothing, or too slowly, are evicted.
-//! - **Buffers** are everything else. Near their limit, uploads [wait](Memory::wait_for_room).
+//! - **Buffers** are everything else. Near their limit, uploads follow the [`Pool`]'s rule.
 //!   Above it, connections are evicted at once.
 //!
 //! The cluster's [`Limits`] can't depend on one server's memory. So each limit is the clients'
@@ -16,8 +16,8 @@ use std::{
     cmp::Reverse,
     collections::HashMap,
     sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        Arc, OnceLock,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
     },
     thread,
     time::Duration,
@@ -25,6 +25,7 @@ use std::{
 
 use parking_lot::Mutex;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
+use pontoon_net::memory::{Holding, Pool, REVIEW_INTERVAL, Review};
 use pontoon_replica::Answer;
 use tokio::{sync::Notify, time::Instant};
 
@@ -42,10 +43,6 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Maximum time for which the first upload in line waits. The memory may belong to clients that
-/// never release it, and only admitting the upload gets those evicted.
-const UPLOAD_WAIT_MAX: Duration = Duration::from_millis(500);
-
 /// Reply bytes that a thread may produce between checks of the limit.
 const UNPACED_BYTES_MAX: usize = 1 << 20;
 
@@ -58,11 +55,10 @@ pub(crate) struct Memory {
     total: Counters,
     /// Replies between the thread that has made them and their connections.
     in_transit_bytes: AtomicUsize,
-    /// The connections, except evicted ones.
-    holders: Mutex<HashMap<u64, Arc<Holder>>>,
+    holders: Mutex<Holders>,
     last_holder: AtomicU64,
-    /// Held by the first upload that is waiting for room. The lock is fair.
-    uploads: tokio::sync::Mutex<()>,
+    /// Notified when an upload has to wait.
+    shortage: Notify,
     started: Instant,
 }
 
@@ -70,8 +66,6 @@ pub(crate) struct Memory {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Usage {
     pub(crate) buffers: usize,
-    /// The part of `buffers` that holds admitted requests.
-    pub(crate) requests: usize,
     /// The part of `buffers` that holds replies.
     pub(crate) small_replies: usize,
     pub(crate) large_replies: usize,
@@ -80,7 +74,6 @@ pub(crate) struct Usage {
 #[derive(Debug, Default)]
 struct Counters {
     buffers: AtomicUsize,
-    requests: AtomicUsize,
     small_replies: AtomicUsize,
     large_replies: AtomicUsize,
 }
@@ -92,11 +85,16 @@ struct Holder {
     /// The time since which the client hasn't read its replies, in milliseconds after
     /// [`Memory::started`]. `u64::MAX` if no replies wait for the client.
     stalled_since: AtomicU64,
-    evicted: AtomicBool,
+    evicted: OnceLock<Evicted>,
     woken: Notify,
 }
 
-type Holders = HashMap<u64, Arc<Holder>>;
+/// The connections, except evicted ones.
+#[derive(Debug, Default)]
+struct Holders {
+    by_id: HashMap<u64, Arc<Holder>>,
+    buffers: Pool,
+}
 
 /// The memory that one connection uses. Dropping this value makes the memory available to other
 /// connections.
@@ -105,6 +103,10 @@ pub(crate) struct Share<'a> {
     memory: &'a Memory,
     id: u64,
     holder: Arc<Holder>,
+    /// See [`Holding::progress`].
+    progress: Option<u64>,
+    /// Whether the next [`Share::set`] must reach the pool, however small the change.
+    is_stale: bool,
 }
 
 /// Accounts for the memory of replies on their way to connections, until dropped.
@@ -122,8 +124,12 @@ pub(crate) struct Pacer {
 
 /// The connection must be closed, because all connections together use too much memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the client memory limit is exceeded, and this client is using more than its share")]
-pub(crate) struct Evicted;
+pub(crate) enum Evicted {
+    #[error("the client memory limit is exceeded, and this client is using more than its share")]
+    TooLarge,
+    #[error("other clients are waiting for memory, and this client is sending or reading too slowly")]
+    TooSlow,
+}
 
 /// The approximate memory of an answer, in bytes.
 pub(crate) fn answer_bytes(answer: &Answer) -> usize {
@@ -144,7 +150,7 @@ impl Default for Memory {
             in_transit_bytes: AtomicUsize::new(0),
             holders: Mutex::default(),
             last_holder: AtomicU64::new(0),
-            uploads: tokio::sync::Mutex::default(),
+            shortage: Notify::new(),
             started: Instant::now(),
         }
     }
@@ -164,8 +170,8 @@ impl Memory {
     pub(crate) fn open(&self) -> Share<'_> {
         let id = self.last_holder.fetch_add(1, Ordering::Relaxed);
         let holder = Arc::new(Holder { stalled_since: AtomicU64::new(u64::MAX), ..Holder::default() });
-        self.holders.lock().insert(id, holder.clone());
-        Share { memory: self, id, holder }
+        self.holders.lock().by_id.insert(id, holder.clone());
+        Share { memory: self, id, holder, progress: None, is_stale: false }
     }
 
     /// Accounts for replies until their connections receive them. Returns `None` if they're too
@@ -177,20 +183,52 @@ impl Memory {
         })
     }
 
-    /// Whether a request of this size may be read without waiting.
-    pub(crate) fn admits_at_once(&self, bytes: usize) -> bool {
-        let (used, max) = (self.total.get(), self.buffer_bytes_max());
-        // Waiting helps only if other requests are about to free their memory.
-        used.buffers + bytes <= max / 4 * 3 || used.requests <= max / 16
+    /// Evicts slow clients whenever uploads are waiting for their memory. Never returns.
+    pub(crate) async fn supervise(&self) {
+        loop {
+            self.shortage.notified().await;
+            while self.holders.lock().buffers.waiting() > 0 {
+                tokio::time::sleep(REVIEW_INTERVAL).await;
+                self.change(|holders| self.review(holders));
+            }
+        }
     }
 
-    /// Waits until a request of this size may be read. Count it with [`Share::set`] right away.
-    pub(crate) async fn wait_for_room(&self, bytes: usize) {
-        let _first = self.uploads.lock().await;
-        let deadline = Instant::now() + UPLOAD_WAIT_MAX;
-        while !self.admits_at_once(bytes) && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
+    fn review(&self, holders: &mut Holders) {
+        let Review { wake, close } = holders.buffers.review(Instant::now().into_std());
+        for id in wake {
+            holders.by_id[&id].woken.notify_one();
         }
+        for id in close {
+            holders.admit();
+            if holders.buffers.waiting() > 0 {
+                self.evict(holders, id, Evicted::TooSlow);
+            }
+        }
+    }
+
+    /// Changes the holders, and passes any memory that this frees to waiting uploads.
+    fn change<T>(&self, change: impl FnOnce(&mut Holders) -> T) -> T {
+        let mut holders = self.holders.lock();
+        holders.buffers.set_capacity(self.buffer_bytes_max());
+        let result = change(&mut holders);
+        holders.admit();
+        result
+    }
+
+    /// Whether large replies are within their limit.
+    pub(crate) fn has_room_for_replies(&self, limits: &Limits) -> bool {
+        self.total.get().large_replies + self.in_transit_bytes.load(Ordering::Relaxed)
+            <= self.reply_bytes_max(limits)
+    }
+
+    /// Whether large replies exceed their limit by more than the batches of paced threads explain.
+    pub(crate) fn is_pacing_overrun(&self, limits: &Limits) -> bool {
+        self.total.get().large_replies > self.reply_bytes_max(limits) + self.share_bytes() / 4
+    }
+
+    fn reply_bytes_max(&self, limits: &Limits) -> usize {
+        self.share_bytes() + limits.write_reply_bytes_max() as usize
     }
 
     fn share_bytes(&self) -> usize {
@@ -204,28 +242,29 @@ impl Memory {
     /// Evicts connections until the buffers fit the limit. The single largest request is exempt.
     fn limit_buffers(&self, holders: &mut Holders, limits: &Limits) {
         let fit = |holders: &Holders| {
-            let usages = holders.values().map(|holder| holder.usage.get());
+            let usages = holders.by_id.values().map(|holder| holder.usage.get());
             let largest = usages.map(|usage| usage.buffers - usage.small_replies).max().unwrap_or(0);
             self.total.get().buffers - largest.min(request_bytes_max(limits)) <= self.buffer_bytes_max()
         };
         while !fit(holders) {
             let (_, id) = self.victim(holders, |usage| usage.buffers).expect("the buffers have holders");
-            self.evict(holders, id);
+            self.evict(holders, id, Evicted::TooLarge);
         }
     }
 
     /// Returns whether a thread may produce more replies after waiting for `waited`. Evicts stalled
     /// connections, and also slow ones once the wait reaches [`WAIT_MAX`].
     fn make_room_for_replies(&self, waited: Duration, limits: &Limits) -> bool {
-        let bytes_max = self.share_bytes() + limits.write_reply_bytes_max() as usize;
         let (mut holders, is_late) = (self.holders.lock(), waited >= WAIT_MAX);
-        while self.total.get().large_replies > bytes_max {
+        while self.total.get().large_replies > self.reply_bytes_max(limits) {
             match self.victim(&holders, |usage| usage.large_replies) {
-                Some((is_stalled, id)) if is_stalled || is_late => self.evict(&mut holders, id),
+                Some((is_stalled, id)) if is_stalled || is_late => {
+                    self.evict(&mut holders, id, Evicted::TooLarge)
+                }
                 _ => return false,
             }
         }
-        is_late || self.total.get().large_replies + self.in_transit_bytes.load(Ordering::Relaxed) <= bytes_max
+        is_late || self.has_room_for_replies(limits)
     }
 
     /// Picks the connection to evict: the largest by `bytes`, preferring stalled connections.
@@ -237,16 +276,22 @@ impl Memory {
             (u128::from(stalled) >= STALLED_AFTER.as_millis(), bytes(holder.usage.get()), Reverse(*id))
         };
         let (is_stalled, _, Reverse(id)) =
-            holders.iter().map(rank).filter(|(_, bytes, _)| *bytes > 0).max()?;
+            holders.by_id.iter().map(rank).filter(|(_, bytes, _)| *bytes > 0).max()?;
         Some((is_stalled, id))
     }
 
-    fn evict(&self, holders: &mut Holders, id: u64) {
-        if let Some(holder) = holders.remove(&id) {
-            self.total.replace(holder.usage.get(), Usage::default());
-            holder.evicted.store(true, Ordering::Relaxed);
+    fn evict(&self, holders: &mut Holders, id: u64, reason: Evicted) {
+        if let Some(holder) = self.remove(holders, id) {
+            holder.evicted.get_or_init(|| reason);
             holder.woken.notify_one();
         }
+    }
+
+    fn remove(&self, holders: &mut Holders, id: u64) -> Option<Arc<Holder>> {
+        let holder = holders.by_id.remove(&id)?;
+        holders.buffers.remove(id);
+        self.total.replace(holder.usage.get(), Usage::default());
+        Some(holder)
     }
 
     fn millis(&self, instant: Instant) -> u64 {
@@ -254,11 +299,20 @@ impl Memory {
     }
 }
 
+impl Holders {
+    fn admit(&mut self) {
+        while self.buffers.waiting() > 0
+            && let Some(id) = self.buffers.admit(Instant::now().into_std())
+        {
+            self.by_id[&id].woken.notify_one();
+        }
+    }
+}
+
 impl Counters {
     fn get(&self) -> Usage {
         Usage {
             buffers: self.buffers.load(Ordering::Relaxed),
-            requests: self.requests.load(Ordering::Relaxed),
             small_replies: self.small_replies.load(Ordering::Relaxed),
             large_replies: self.large_replies.load(Ordering::Relaxed),
         }
@@ -268,7 +322,6 @@ impl Counters {
     fn replace(&self, old: Usage, new: Usage) {
         for (counter, old, new) in [
             (&self.buffers, old.buffers, new.buffers),
-            (&self.requests, old.requests, new.requests),
             (&self.small_replies, old.small_replies, new.small_replies),
             (&self.large_replies, old.large_replies, new.large_replies),
         ] {
@@ -281,26 +334,59 @@ impl Share<'_> {
     /// Sets the memory that the connection uses. `stalled_since` is the time since which the client
     /// has read none of the waiting replies, if there are any.
     pub(crate) fn set(&mut self, usage: Usage, stalled_since: Option<Instant>, limits: &Limits) {
-        let Share { memory, holder, .. } = self;
+        let is_stale = std::mem::take(&mut self.is_stale);
+        let Share { memory, holder, .. } = &*self;
         let stalled_since = stalled_since.map_or(u64::MAX, |instant| memory.millis(instant));
         holder.stalled_since.store(stalled_since, Ordering::Relaxed);
         let before = holder.usage.get();
         let change = usage.buffers.abs_diff(before.buffers)
-            + usage.requests.abs_diff(before.requests)
             + usage.small_replies.abs_diff(before.small_replies)
             + usage.large_replies.abs_diff(before.large_replies);
-        if change < STEP_BYTES {
+        if change < STEP_BYTES && !is_stale {
             return;
         }
-        let mut holders = memory.holders.lock();
-        if holder.evicted.load(Ordering::Relaxed) {
-            return;
+        self.change(|holders| {
+            holder.usage.replace(before, usage);
+            memory.total.replace(before, usage);
+            let holding = Holding { bytes: usage.buffers, progress: self.progress };
+            holders.buffers.set(self.id, holding, Instant::now().into_std());
+            if usage.buffers > before.buffers && memory.total.get().buffers > memory.buffer_bytes_max() {
+                memory.limit_buffers(holders, limits);
+            }
+        });
+    }
+
+    /// Sets the [`Holding::progress`] that the next [`Share::set`] reports.
+    pub(crate) fn set_progress(&mut self, progress: Option<u64>) {
+        self.is_stale |= std::mem::replace(&mut self.progress, progress) != progress;
+    }
+
+    /// See [`Pool::grow`]. When it's time to ask again, [`Share::evicted`] calls its waker.
+    pub(crate) fn grow(&mut self, bytes: usize) -> bool {
+        let is_granted =
+            self.change(|holders| holders.buffers.grow(self.id, bytes, Instant::now().into_std()));
+        self.is_stale = true;
+        if !is_granted {
+            self.memory.shortage.notify_one();
         }
-        holder.usage.replace(before, usage);
-        memory.total.replace(before, usage);
-        if usage.buffers > before.buffers && memory.total.get().buffers > memory.buffer_bytes_max() {
-            memory.limit_buffers(&mut holders, limits);
-        }
+        is_granted
+    }
+
+    /// See [`Pool::finish`].
+    pub(crate) fn finish(&self) {
+        self.change(|holders| holders.buffers.finish(self.id, Instant::now().into_std()));
+    }
+
+    /// See [`Pool::settle`].
+    pub(crate) fn settle(&self) {
+        self.change(|holders| holders.buffers.settle(self.id));
+    }
+
+    /// Calls `change` unless the connection has been evicted.
+    fn change<T: Default>(&self, change: impl FnOnce(&mut Holders) -> T) -> T {
+        self.memory.change(
+            |holders| if self.holder.evicted.get().is_some() { T::default() } else { change(holders) },
+        )
     }
 
     /// Loads what [`Share::set`] needs into the CPU's cache.
@@ -317,17 +403,19 @@ impl Share<'_> {
     pub(crate) fn evicted(&self) -> impl Future<Output = Evicted> + use<> {
         let holder = self.holder.clone();
         async move {
-            while !holder.evicted.load(Ordering::Relaxed) {
+            loop {
+                if let Some(reason) = holder.evicted.get() {
+                    return *reason;
+                }
                 holder.woken.notified().await;
             }
-            Evicted
         }
     }
 }
 
 impl Drop for Share<'_> {
     fn drop(&mut self) {
-        self.memory.evict(&mut self.memory.holders.lock(), self.id);
+        self.memory.change(|holders| self.memory.remove(holders, self.id));
     }
 }
 
@@ -358,115 +446,4 @@ impl Pacer {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: usize = 1 << 20;
-    /// The largest request takes 100 MiB, and the largest reply 80 MiB.
-    const LIMITS: &Limits = &Limits::DEFAULT;
-
-    fn memory() -> Arc<Memory> {
-        let memory = Arc::new(Memory::default());
-        memory.set_share(10 * MIB);
-        memory
-    }
-
-    fn buffers(mib: usize) -> Usage {
-        Usage { buffers: mib * MIB, ..Usage::default() }
-    }
-
-    fn replies(mib: usize) -> Usage {
-        Usage { large_replies: mib * MIB, ..Usage::default() }
-    }
-
-    fn is_evicted(share: &Share<'_>) -> bool {
-        share.holder.evicted.load(Ordering::Relaxed)
-    }
-
-    #[test]
-    fn reserved_memory_is_unavailable_to_buffers() {
-        for reserved in [0, MIB] {
-            let memory = memory();
-            memory.set_reserved(reserved);
-            let [mut largest, mut other] = [(); 2].map(|()| memory.open());
-            largest.set(buffers(20), None, LIMITS);
-            other.set(buffers(10), None, LIMITS);
-            assert_eq!(is_evicted(&largest), reserved > 0);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_largest_client_that_is_not_reading_is_evicted_first() {
-        let memory = memory();
-        let [mut lazy, mut lazier, mut busy, mut busier, mut newcomer] = [(); 5].map(|()| memory.open());
-        let then = Instant::now();
-        lazy.set(buffers(2), Some(then), LIMITS);
-        lazier.set(buffers(3), Some(then), LIMITS);
-        tokio::time::advance(STALLED_AFTER).await;
-        busy.set(buffers(4), Some(Instant::now()), LIMITS);
-        busier.set(buffers(8), None, LIMITS);
-        assert!(!is_evicted(&lazier), "there is room for all");
-        newcomer.set(buffers(4), None, LIMITS);
-        assert_eq!([&lazy, &lazier, &busy, &busier].map(is_evicted), [false, true, false, false]);
-        lazier.evicted().await;
-        newcomer.set(buffers(6), None, LIMITS);
-        assert_eq!([&lazy, &busy, &busier].map(is_evicted), [true, false, false]);
-        newcomer.set(buffers(7), None, LIMITS);
-        assert_eq!([&busy, &busier, &newcomer].map(is_evicted), [false, true, false], "then the largest");
-    }
-
-    #[tokio::test]
-    async fn one_client_may_exceed_the_share_by_the_largest_request() {
-        let memory = memory();
-        let mut only = memory.open();
-        only.set(buffers(110), None, LIMITS);
-        assert!(!is_evicted(&only));
-        only.set(buffers(111), None, LIMITS);
-        assert!(is_evicted(&only));
-    }
-
-    #[tokio::test]
-    async fn small_replies_cannot_use_the_headroom_for_a_request() {
-        let memory = memory();
-        let mut only = memory.open();
-        only.set(Usage { small_replies: 10 * MIB, ..buffers(50) }, None, LIMITS);
-        assert!(!is_evicted(&only));
-        only.set(Usage { small_replies: 11 * MIB, ..buffers(51) }, None, LIMITS);
-        assert!(is_evicted(&only));
-    }
-
-    #[tokio::test]
-    async fn memory_released_by_a_client_is_available_to_others() {
-        let memory = memory();
-        let [mut first, mut second] = [(); 2].map(|()| memory.open());
-        first.set(buffers(90), None, LIMITS);
-        first.set(buffers(1), None, LIMITS);
-        second.set(buffers(90), None, LIMITS);
-        drop(second);
-        let mut third = memory.open();
-        third.set(buffers(90), None, LIMITS);
-        assert!(!is_evicted(&first) && !is_evicted(&third));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn new_replies_wait_for_clients_that_read_but_not_forever() {
-        let memory = memory();
-        let has_room = |waited| memory.make_room_for_replies(waited, LIMITS);
-        let [mut lazy, mut fast, mut slow] = [(); 3].map(|()| memory.open());
-        lazy.set(replies(80), Some(Instant::now()), LIMITS);
-        tokio::time::advance(WAIT_MAX).await;
-        assert!(has_room(Duration::ZERO) && !is_evicted(&lazy), "one reply may take its time");
-        let in_transit = memory.send(60 * MIB);
-        assert!(!has_room(Duration::ZERO));
-        fast.set(replies(60), None, LIMITS);
-        slow.set(replies(70), None, LIMITS);
-        drop(in_transit);
-        assert!(!has_room(Duration::ZERO));
-        assert_eq!([&lazy, &fast, &slow].map(is_evicted), [true, false, false]);
-        fast.set(replies(20), None, LIMITS);
-        assert!(has_room(Duration::ZERO));
-        fast.set(replies(60), None, LIMITS);
-        assert!(has_room(WAIT_MAX));
-        assert_eq!([&fast, &slow].map(is_evicted), [false, true]);
-    }
-}
+mod tests;

@@ -304,7 +304,9 @@ impl Core {
     fn read(&mut self, reads: Vec<Read>) {
         let context = self.handle.read_context();
         let cached = self.disk_threads.state.cached();
-        let strings = |string| cached.long_string(string);
+        // Without room, long strings are left to a thread that can wait for clients to read.
+        let has_room = self.handle.memory().has_room_for_replies(&context.limits);
+        let strings = |string| if has_room { cached.long_string(string) } else { None };
         let scheduled =
             self.read_scheduler.schedule(reads, |keys| cached.get(keys, context.index), &strings, context);
         drop(cached);

@@ -5,13 +5,16 @@ use std::{
     task::{Context, Poll},
 };
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use pontoon_connection::protocol::ENVELOPE_WORDS_MAX;
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_net::Stream;
 use pontoon_resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
 
-use super::upload::UPLOAD_BYTES_MIN;
+/// A request of this length is an upload, which has to ask for memory.
+pub(super) const UPLOAD_BYTES_MIN: usize = pontoon_net::memory::SHARE_BYTES_MIN;
+/// The first step by which an upload's buffer grows, unless it needs less. Each step copies it.
+const GROWTH_BYTES_MIN: usize = 256 << 10;
 
 const READ_BYTES_MIN: usize = 4 << 10;
 /// Size of the largest read. Reads grow while they fill the buffer.
@@ -97,10 +100,8 @@ impl Input {
             self.buffer = BytesMut::new();
         }
         let (len, capacity) = (self.buffer.len(), self.buffer.capacity());
-        // The rest of a long argument may already have its room.
-        if capacity - len < self.read_bytes / 2
-            && !(len.max(UPLOAD_BYTES_MIN)..capacity).contains(&self.incomplete_bytes().0)
-        {
+        // An upload fills its buffer before it asks for more.
+        if capacity - len < self.read_bytes / 2 && (len == capacity || !self.is_uploading()) {
             self.buffer.reserve(self.read_bytes);
         }
     }
@@ -114,14 +115,25 @@ impl Input {
         self.read_bytes = next.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
     }
 
-    /// See [`RequestParser::incomplete_bytes`].
-    pub(crate) fn incomplete_bytes(&self) -> (usize, usize) {
-        self.parser.incomplete_bytes()
+    /// Whether the incomplete request is an upload.
+    pub(crate) fn is_uploading(&self) -> bool {
+        self.parser.incomplete_bytes().0 >= UPLOAD_BYTES_MIN
     }
 
-    /// Makes room for the known part of the incomplete request, so that the buffer needn't double.
-    pub(crate) fn reserve_request(&mut self) {
-        self.buffer.reserve((self.incomplete_bytes().0 + READ_BYTES_MIN).saturating_sub(self.buffer.len()));
+    /// The amount by which an upload's buffer should grow, if it's full. It doubles, so that a
+    /// client has to send bytes to get memory. Ample memory allows reading past the request.
+    pub(crate) fn needed_bytes(&self, is_ample: bool) -> Option<usize> {
+        let len = self.buffer.len();
+        let missing = self.parser.incomplete_bytes().1.saturating_sub(len) + READ_BYTES_MIN;
+        let bytes = missing.clamp(len / 8, len.max(GROWTH_BYTES_MIN));
+        (len == self.buffer.capacity()).then_some(if is_ample { bytes.max(self.read_bytes) } else { bytes })
+    }
+
+    /// Makes room for exactly this many bytes, which [`BytesMut::reserve`] would round up.
+    pub(crate) fn grow(&mut self, bytes: usize) {
+        let mut buffer = Vec::from(mem::take(&mut self.buffer));
+        buffer.reserve_exact(bytes);
+        self.buffer = Bytes::from(buffer).into();
     }
 
     /// Frees the buffer's spare room, and starts over with small reads.

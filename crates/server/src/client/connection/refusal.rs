@@ -22,7 +22,7 @@ impl Connection<'_> {
         let started = Instant::now();
         let next = loop {
             let next = self.process_requests();
-            self.count_memory();
+            self.count_memory(next);
             match next {
                 Next::Bytes => {
                     // If the last request is complete, read only the bytes that have already
@@ -36,7 +36,7 @@ impl Connection<'_> {
                     }
                 }
                 Next::Turn => self.yield_to_others().await,
-                Next::Progress | Next::Messages => break Next::Progress,
+                Next::Progress | Next::Messages | Next::Memory => break Next::Progress,
             }
         };
         self.machine.end_refusal();

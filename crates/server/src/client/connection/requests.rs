@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use pontoon_connection::{Host, RequestTimer, copies, is_http};
 use pontoon_kv::{ClusterMode, CommandError, Limit, Limits};
+use pontoon_net::memory::SHARE_BYTES_MIN;
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::Parsed;
 use tokio::time::Instant;
 
-use super::{Connection, Next};
+use super::{Connection, Next, Upload, input::UPLOAD_BYTES_MIN};
 use crate::{
     client::{
         command::{self, Action, Reject},
@@ -67,7 +68,12 @@ impl Connection<'_> {
             }
             match self.input.next_request() {
                 Ok(Some((parsed, bytes))) => {
-                    self.end_upload(bytes);
+                    self.end_upload();
+                    // A large buffer would sit idle, or take the next upload without asking.
+                    if bytes >= UPLOAD_BYTES_MIN && (self.input.buffer.is_empty() || !self.memory.is_ample())
+                    {
+                        self.input.shrink();
+                    }
                     commands += 1;
                     self.host.state.on_request(bytes + self.input.buffer.len());
                     self.on_request(parsed, now);
@@ -84,6 +90,10 @@ impl Connection<'_> {
                 }
             }
         };
+        if matches!(next, Next::Progress | Next::Messages) {
+            // Others mustn't wait for an upload that isn't being read.
+            self.end_upload();
+        }
         let is_submitted = self.submit();
         if commands > 0 || had_task && !self.machine.has_task() {
             self.host.core.reactor.counters.requests.add(commands);
@@ -200,7 +210,7 @@ impl Connection<'_> {
     /// The memory that the connection uses.
     fn bytes(&self) -> usize {
         let state = &self.host.state;
-        self.input.bytes().max(self.upload.reserved_bytes())
+        self.input.bytes()
             + self.machine.bytes()
             + self.own_output_bytes()
             + state.transaction.bytes() as usize
@@ -216,21 +226,28 @@ impl Connection<'_> {
     }
 
     /// Reports the connection's memory to the limit for all clients. Call this before any wait.
-    pub(super) fn count_memory(&mut self) {
+    pub(super) fn count_memory(&mut self, next: Next) {
         let (bytes, output) = (self.bytes(), self.own_output_bytes());
         let replies = self.machine.reply_bytes() + output;
         self.large_reply_bytes = self.large_reply_bytes.min(replies);
         let small_output = output.saturating_sub(self.large_reply_bytes);
         let large_replies = self.large_reply_bytes
-            + self.multiplexed.as_ref().map_or(0, |own| own.queued_bytes(small_output));
-        let usage = Usage {
-            buffers: bytes - large_replies,
-            requests: self.upload.reserved_bytes() + self.machine.bytes() - self.machine.reply_bytes(),
-            small_replies: replies - large_replies,
-            large_replies,
-        };
+            + self.multiplexed.as_ref().map_or(0, |own| own.queued_bytes(small_output, &self.input.limits));
+        let usage =
+            Usage { buffers: bytes - large_replies, small_replies: replies - large_replies, large_replies };
+        let must_send = next == Next::Bytes && self.input.is_uploading();
+        let must_read = small_output > SHARE_BYTES_MIN
+            && self.multiplexed.as_ref().is_none_or(|own| !own.stream.has_credit());
+        self.memory.set_progress((must_send || must_read).then_some(self.progress));
         self.memory.set(usage, self.host.output.stalled_since(), &self.input.limits);
         self.in_transit.clear();
+        // The next upload may have begun before the previous one was answered.
+        if self.upload != Upload::None && !self.machine.is_waiting() {
+            self.memory.settle();
+            if self.upload == Upload::Finished {
+                self.upload = Upload::None;
+            }
+        }
     }
 }
 

@@ -15,7 +15,7 @@ use std::{
 use pontoon_connection::Host;
 use tokio::{io::AsyncRead, sync::watch, time::Instant};
 
-use super::{Connection, Upload, evicted};
+use super::{Connection, evicted};
 use crate::{
     client::state::permissions,
     core::{Notice, memory::Evicted},
@@ -87,7 +87,6 @@ impl Connection<'_> {
                     self.host.service.statistics.evicted_clients.fetch_add(1, Ordering::Relaxed);
                     self.host.on_disconnect(&evicted.to_string());
                     self.input.buffer = Default::default();
-                    self.upload = Upload::None;
                     match &self.multiplexed {
                         Some(own) if own.stream.has_pool() => self.machine.evict(),
                         _ => self.machine.close_abruptly(),

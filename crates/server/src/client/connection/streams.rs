@@ -12,6 +12,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use pontoon_kv::Limits;
 use pontoon_net::{Stream, Streams, Transport, multiplexer::Side, unauthenticated::Unauthenticated};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -78,10 +79,17 @@ impl Multiplexed<'_> {
 
     /// The part of the unsent output that is paced like a large reply. A socket's buffer
     /// would have taken a small reply, but on a busy transport it has to wait for its turn.
-    pub(super) fn queued_bytes(&self, output_bytes: usize) -> usize {
+    pub(super) fn queued_bytes(&self, output_bytes: usize, limits: &Limits) -> usize {
         const NEGLIGIBLE_BYTES: usize = 4 << 10;
         let is_in_line = output_bytes > NEGLIGIBLE_BYTES && self.login.is_some() && self.stream.has_credit();
-        if is_in_line { output_bytes.min(LARGE_REPLY_BYTES) } else { 0 }
+        if !is_in_line {
+            0
+        } else if self.origin.service.core.memory().is_pacing_overrun(limits) {
+            // Short replies come from the core loop, which can't wait, so eviction bounds them.
+            output_bytes.min(LARGE_REPLY_BYTES)
+        } else {
+            output_bytes
+        }
     }
 }
 
@@ -112,8 +120,8 @@ impl Origin {
         let mut transport = Transport::new(streams.clone(), reader, writer);
         let (mut review_at, mut is_stalled) = (Instant::now() + REVIEW_INTERVAL, false);
         let (mut counted_bytes, mut reviewed_bytes) = (0, 0);
+        let mut memory = self.service.core.memory().open();
         loop {
-            let mut memory = self.service.core.memory().open();
             let uses_too_much = memory.evicted();
             let replaced = self.unauthenticated.lock().as_ref().map(Unauthenticated::evicted);
             // Spare a healthy transport: it uses little memory itself, and many clients depend on
@@ -159,7 +167,10 @@ impl Origin {
                 },
                 reason = uses_too_much => match is_expendable(&self) {
                     true => return Err(io::Error::other(reason)),
-                    false => streams.lock().shed(),
+                    false => {
+                        streams.lock().shed();
+                        memory = self.service.core.memory().open();
+                    }
                 },
                 () = sleep_until(review_at) => {
                     review_at = Instant::now() + REVIEW_INTERVAL;
