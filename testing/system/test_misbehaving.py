@@ -5,10 +5,17 @@ The test fails if the bystander gets an error or loses a write or a job. In the 
 
 import concurrent.futures
 import contextlib
+import select
 import socket
+import ssl
+import subprocess
+import threading
 import time
 
-from cluster import PATIENT, Connection, encode
+import pytest
+
+from cluster import PATIENT, Connection, encode, eventually, run, wait_for
+from crowd import Crowd
 from harness import TIMING_SENSITIVE, both_forms
 
 PASSWORD = "example-password"
@@ -145,3 +152,95 @@ def test_misbehaving(new_cluster, short):
         for misbehave in MISBEHAVIORS:
             bystander = observe(port, name == "proxy", misbehave, short)
             assert short or bystander.longest <= PAUSE_SECONDS_MAX, f"{misbehave.__name__} at the {name}"
+
+
+class Writers:
+    """Bystanders that share the uploaders' user and key: concurrent, large, pipelined and tracking."""
+
+    def __init__(self, port):
+        self.crowd, self.single, self.tracking = Crowd(port, 20), Crowd(port, 1), Connection(port)
+        self.tracking.call("CLIENT", "TRACKING", "ON")
+
+    def round(self):
+        began = time.monotonic()
+        self.crowd.exchange(encode(["SET", "page", bytes(50_000)]), b"+OK\r\n")
+        self.single.exchange(encode(["SET", "page", bytes(1_000_000)]), b"+OK\r\n")
+        self.single.exchange(encode(["SET", "page", bytes(20_000)]) * 10, b"+OK\r\n" * 10)
+        assert self.tracking.call("GET", "page") == bytes(20_000)
+        return time.monotonic() - began
+
+
+def upload(port, first_bytes, bytes_per_second, stop):
+    """Sends most of a 16 MB value. Returns false if it runs out of bytes before `stop` is set."""
+    request = memoryview(encode(["SET", "page", bytes(16_000_000)]))[:-1]
+    with socket.create_connection(("127.0.0.1", port), 60) as own, contextlib.suppress(ConnectionError):
+        own.sendall(request[:first_bytes])
+        began, step = time.monotonic(), bytes_per_second // 10
+        for tick, at in enumerate(range(first_bytes, len(request), step)):
+            if stop.wait(began + tick / 10 - time.monotonic()):
+                return True
+            own.sendall(request[at : at + step])
+        return False
+    return True
+
+
+# Each kind has the bytes sent at once, the rate after that, and how long it may delay a bystander's round.
+# Four uploads announce nearly all client memory, but only the last kind fills it, and gets 2 s to make progress.
+UPLOADS = {"slow": (100_000, 1_200_000, 1), "trickling": (100_000, 100, 1), "hoarding": (12_000_000, 100, 3.5)}
+
+
+@both_forms(short=TIMING_SENSITIVE)
+def test_misbehaving_uploads(new_cluster, short):
+    cluster = new_cluster("--memory-bytes", "256MiB", *(PATIENT if short else []))
+    if short:
+        cluster.start(1)
+    else:
+        cluster.bootstrap()
+    cluster.start_proxy(*(PATIENT if short else []))
+    for server in cluster.servers():
+        port, figure = cluster.port + server, lambda name, server=server: int(cluster.info(server, "stats")[name])
+        idle, bystanders = Crowd(port, 2000), [Writers(port), Writers(cluster.port)]
+        control = max(writers.round() for writers in bystanders)
+        for kind, (first_bytes, rate, delay_max) in UPLOADS.items():
+            stop, uploads, before = threading.Event(), [], figure("total_net_input_bytes")
+            with concurrent.futures.ThreadPoolExecutor(4) as threads:
+                try:
+                    # They start one by one, so that they don't wait for each other.
+                    for count in range(1, 5):
+                        uploads.append(threads.submit(upload, port, first_bytes, rate, stop))
+                        wait_for("an upload", lambda: figure("total_net_input_bytes") >= before + count * first_bytes)
+                    wait_for("a second's worth", lambda: figure("total_net_input_bytes") >= before + 4 * (first_bytes + rate))
+                    longest = max(writers.round() for writers in bystanders * (1 if short else 3))
+                finally:
+                    stop.set()
+            print(f"server {server}: a round takes {longest:.2f} s next to {kind} uploads, and {control:.2f} s alone")
+            assert all(own.result() for own in uploads), f"the bystanders had to wait until the {kind} uploads ended"
+            assert short or longest <= control + delay_max, kind
+            assert (figure("evicted_clients") > 0) == (kind == "hoarding"), kind
+        idle.exchange(encode(["PING"]), b"+PONG\r\n")
+
+
+@pytest.mark.priority
+def test_misbehaving_handshakes(cluster):
+    """A request overtakes the TLS handshakes that arrived before it, on the thread that also handles heartbeats."""
+    certificate, key = cluster.directory / "certificate.pem", cluster.directory / "key.pem"
+    run(*"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=a".split(), "-keyout", key, "-out", certificate, stderr=subprocess.STDOUT)
+    cluster.start(1, "--network-threads", 1, "--tls-cert-file", certificate, "--tls-key-file", key)
+    bystander, outgoing = eventually(lambda: Connection(cluster.port + 1)), ssl.MemoryBIO()
+    bystander.call("PING")
+    with contextlib.suppress(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), outgoing, server_hostname="a").do_handshake()
+    hello, newcomers = outgoing.read(), [socket.create_connection(cluster.endpoint(1)) for _ in range(500)]
+    wait_for("the newcomers", lambda: int(cluster.info(1, "clients")["connected_clients"]) > len(newcomers))
+    # Linux reports sockets in the order in which they became readable.
+    with select.epoll() as poller:
+        with cluster.frozen(1):
+            for own in [*newcomers, bystander.socket]:
+                poller.register(own, select.EPOLLIN | select.EPOLLONESHOT)
+                own.sendall(encode(["PING"]) if own is bystander.socket else hello)
+        order = []
+        while len(order) <= len(newcomers):
+            assert (events := poller.poll(60)), "some handshakes got no response"
+            order += [descriptor for descriptor, _ in events]
+    assert all(own.recv(1) == hello[:1] for own in newcomers), "some handshakes were refused"
+    assert order.index(bystander.socket.fileno()) < len(newcomers) / 2
