@@ -7,7 +7,8 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    sync::Arc,
+    sync::{Arc, LazyLock},
+    thread,
     time::{Duration, SystemTime},
 };
 
@@ -18,6 +19,8 @@ use rustls::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    runtime::{Builder, Runtime},
+    task::JoinSet,
     time::timeout,
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
@@ -29,6 +32,14 @@ use crate::{Load, Reloaded, tls};
 
 /// Timeout for a handshake, so that an attacker can't hold a connection for longer.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The threads that perform handshakes. Each handshake takes up to a millisecond of CPU time, so a
+/// burst would stall the requests and heartbeats of the thread that accepts it.
+static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| {
+    let threads = thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).clamp(1, 8));
+    let runtime = Builder::new_multi_thread().worker_threads(threads).thread_name("pontoon-tls").build();
+    runtime.expect("a runtime without drivers needs no files")
+});
 
 /// Paths of the PEM files for client TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,7 +135,7 @@ impl Acceptor {
         // if the client may go without TLS.
         let limit = if may_be_plain { Duration::MAX } else { HANDSHAKE_TIMEOUT };
         if in_time(limit, is_offered(&stream)).await? {
-            let accepted = in_time(HANDSHAKE_TIMEOUT, self.acceptor().accept(stream)).await;
+            let accepted = in_time(HANDSHAKE_TIMEOUT, self.handshake(stream)).await;
             let accepted = accepted.map_err(|error| io::Error::other(format!("TLS: {error}")))?;
             let chain = accepted.get_ref().1.peer_certificates();
             let certificate = chain.and_then(|chain| self.clients.add(address.ip(), chain));
@@ -138,6 +149,13 @@ impl Acceptor {
             return Err(io::Error::other("the client doesn't use TLS"));
         }
         Ok(Accepted::Plain(stream))
+    }
+
+    async fn handshake(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        // Dropping the set cancels the handshake, and closes its socket.
+        let mut task = JoinSet::new();
+        task.spawn_on(self.acceptor().accept(stream), HANDSHAKES.handle());
+        task.join_next().await.expect("the set has a task")?
     }
 }
 
