@@ -156,6 +156,9 @@ fn trust_and_replace(world: &mut World, servers: &[Server], rng: &mut Rng) -> Re
     })?;
     ensure!(leads, "the trusted server leads", "server {trusted} doesn't");
     await_whole_pass(world)?;
+    if world.records().mismatch().is_some() && rng.chance(0.3) && is_left_behind(world, servers, trusted)? {
+        return Ok(());
+    }
     for server in servers {
         let differs = value(world, *server) != wanted;
         ensure!(world.is_suspect(*server) == differs, "trust decides who is a suspect", "server {server}");
@@ -168,6 +171,30 @@ fn trust_and_replace(world: &mut World, servers: &[Server], rng: &mut Rng) -> Re
         ensure!(value(world, server) == wanted, "the trusted data prevails", "not on server {server}");
     }
     Ok(())
+}
+
+/// Stops the trusted server until it may need a snapshot, which must not change its value. If it
+/// can't catch up, the operator gives up on it and repairs the key.
+fn is_left_behind(world: &mut World, servers: &[Server], trusted: Server) -> Result<bool, Violation> {
+    let (wanted, clerk) = (value(world, trusted), world.add_clerk(None));
+    world.crash(trusted);
+    for number in 0..30 {
+        put(world, clerk, "filler", &format!("{number:1000};"))?;
+    }
+    world.start(trusted);
+    world.run_for(5 * SECOND)?;
+    ensure!(value(world, trusted) == wanted, "the trusted data survives", "a snapshot has replaced it");
+    let leader = await_leader(world)?;
+    if world.peek(trusted, "GET filler") == world.peek(leader, "GET filler") {
+        return Ok(false);
+    }
+    world.count("trusted servers left behind");
+    let source =
+        voters(world, servers)?.into_iter().find(|voter| *voter != trusted && !world.is_suspect(*voter));
+    ensure!(source.is_none(), "the trusted server catches up if it can", "{source:?} sends no snapshot");
+    put(world, clerk, KEY, "repaired;")?;
+    world.decide(leader, Step::Dismiss)?;
+    Ok(true)
 }
 
 fn overwrite(world: &mut World, servers: &[Server], rng: &mut Rng) -> Result<(), Violation> {

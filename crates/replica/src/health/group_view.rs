@@ -57,7 +57,12 @@ impl GroupView<'_> {
     pub(crate) fn has_quorum_among(&self, is_chosen: impl Fn(NodeId) -> bool) -> bool {
         let keeps_up = |vitals: &Vitals| !vitals.state.is_stalled && vitals.stored >= self.old_commit;
         let works = |node| is_chosen(node) && self.vitals(node).is_none_or(keeps_up);
-        let mut leaders = self.others.keys().copied().filter(|node| self.votes(*node) && works(*node));
+        let mut leaders = self
+            .membership
+            .voters
+            .iter()
+            .copied()
+            .filter(|node| self.vitals(*node).is_some() && works(*node));
         leaders.any(|leader| self.is_majority(|voter| works(voter) && self.replicates(leader, voter)))
     }
 

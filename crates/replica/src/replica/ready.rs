@@ -280,9 +280,7 @@ impl Replica {
         for to in requests.snapshots.into_iter().map(NodeId) {
             let is_due =
                 self.standbys.get(&to).is_none_or(|standby| standby.may_get_snapshot(self.clock.uptime_ms()));
-            if let Some(voter) = self.more_credible_voter() {
-                self.try_transfer(voter);
-            } else if is_due && self.views.request(to, self.now) {
+            if is_due && !self.withholds_snapshot(to) && self.views.request(to, self.now) {
                 self.outputs.push(Output::BuildSnapshot { to });
             }
         }

@@ -42,9 +42,8 @@ impl Replica {
         (self.is_trusted(node), !self.members.is_suspect(node))
     }
 
-    /// On a leader: a healthy voter with more credible data. If there is one, this leader sends no
-    /// snapshots.
-    pub(super) fn more_credible_voter(&self) -> Option<NodeId> {
+    /// On a leader: a healthy voter with more credible data.
+    fn more_credible_voter(&self) -> Option<NodeId> {
         self.members.mismatch()?;
         let (health, group_view) = (self.health()?, self.group_view());
         let candidates = health.members.iter().filter(|member| {
@@ -66,8 +65,20 @@ impl Replica {
         }
     }
 
+    /// Whether this leader should keep its snapshot from a member that needs one. It hands over if
+    /// a better source can lead, and overwrites the trusted data only to regain a quorum.
+    pub(super) fn withholds_snapshot(&mut self, to: NodeId) -> bool {
+        if let Some(voter) = self.more_credible_voter().filter(|voter| *voter != to) {
+            self.try_transfer(voter);
+            return true;
+        }
+        self.members.is_suspect(self.config.node)
+            && self.is_trusted(to)
+            && self.group_view().has_quorum_among(|node| node != to)
+    }
+
     /// Transfers leadership, unless the last attempt was too recent.
-    pub(super) fn try_transfer(&mut self, to: NodeId) {
+    fn try_transfer(&mut self, to: NodeId) {
         if self.may_transfer() {
             self.raft.transfer_leader(to.0);
         }
