@@ -40,6 +40,10 @@ fn an_outvoted_server_stands_aside_unless_it_is_needed() {
     cluster.run_at(1, &["doctor"]).expect(1, &["The data on server 3 has diverged", "MISMATCH on server 3"]);
     let versions = ["servers 1 and 2: \"WRONGTYPE", "server 3: \"WRONGTYPE"];
     cluster.run(&["mismatch"]).expect(1, &["key \"key\"", versions[0], versions[1], "1 key differs"]);
+    cluster.wait_until("another leader", || {
+        cluster.figure(1, "raft_leader").is_some_and(|id| id == 1 || id == 2)
+    });
+    cluster.run_at(1, &["transfer-leader", "3"]).expect(1, &["--trust 3"]);
 
     cluster.kill(2);
     cluster.wait_until("the suspect serves", || http_get(admin_port, "/readyz").0 == 200);

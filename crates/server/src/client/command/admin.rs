@@ -317,6 +317,15 @@ fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
             "ERR server {to} can't become leader: it isn't a voter (see PONTOON MEMBERS)"
         )));
     }
+    let members = service.core.members();
+    if let Some(to) = to
+        && members.is_suspect(to)
+        && replica.leader.is_some_and(|leader| !members.is_suspect(leader))
+    {
+        return Err(Reject::Other(format!(
+            "ERR not executed: server {to}'s data has diverged; if it's correct, run `pontoon mismatch --trust {to}`"
+        )));
+    }
     if replica.leader.is_none() {
         return Err(Reject::Other(
             "NOREPLICAS not executed: there is currently no leader; try again, or run `pontoon status`"
