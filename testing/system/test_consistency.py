@@ -53,6 +53,7 @@ def test_runbook_with_a_correct_minority(cluster):
         shutil.rmtree(cluster.directory / str(server))
         cluster.join(server)
         cluster.await_voters(gone=str(server).encode())
+        cluster.run("wait", "--safe-to-stop")
     cluster.run("wait")
     assert "no keys differ" in cluster.run("mismatch")
     for server in SERVERS:

@@ -40,7 +40,7 @@ pub struct SlowArgs {
 Reads all data on every server as of one log entry, which needs admin rights. --timeout applies per \
 request.
 
-Exit codes: 0 all servers agree; 1 they differ, or one couldn't be compared.")]
+Exit codes: 0 all servers agree; 1 they differ, or one is still a suspect or couldn't be compared.")]
 pub struct MismatchArgs {
     /// Show at most this many keys
     #[arg(long, value_name = "N", default_value_t = 100, conflicts_with_all = ["trust", "dismiss"])]

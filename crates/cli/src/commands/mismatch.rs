@@ -50,7 +50,8 @@ pub fn run(args: MismatchArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints a shard's differences. Returns whether all of its members were compared and are equal.
+/// Prints a shard's differences. Returns whether all of its members were compared, are equal, and
+/// aren't suspects.
 fn compare(shard: &Shard, keys_max: usize, timeout: Duration) -> Result<bool, Failure> {
     let mut cluster = AdminClient::of_shard(shard, timeout);
     let Reply::Integer(entry) = cluster.call(&["PONTOON", "COMPARE"])? else {
@@ -82,10 +83,15 @@ fn compare(shard: &Shard, keys_max: usize, timeout: Duration) -> Result<bool, Fa
     };
     let ids: Vec<u64> = replicas.iter().map(|replica| replica.id).collect();
     say(format!("compared {} at entry {entry}: {keys}", name_servers(&ids)));
-    if let Some(check) = status.consistency {
-        say(check.to_string());
+    let check = status.consistency.unwrap_or_default();
+    say(check.to_string());
+    let are_equal = found.key_count == 0 && found.internal.is_empty();
+    if found.key_count == 0 && !are_equal {
+        say("writes may not repair internal records, so replace the servers that you don't trust".into());
+    } else if are_equal && check.was_copied {
+        say("if this data is correct, run `pontoon mismatch --dismiss`".into());
     }
-    Ok(found.key_count == 0 && found.internal.is_empty() && replicas.len() == status.members.len())
+    Ok(are_equal && check.diverged.is_empty() && replicas.len() == status.members.len())
 }
 
 /// Returns a line that names a key, and a line for each version of its value.

@@ -38,22 +38,27 @@ pub fn page(state: &dyn Reader, from: &[u8]) -> Result<Page, StoreError> {
             page.next = Some(key);
             return false;
         }
-        let mut hash = StateHash::new();
-        let mut add = |key: Bytes, record: Bytes| {
-            bytes += RECORD_OVERHEAD_BYTES + (key.len() + record.len()) as u64;
-            hash.pair(&key, &record);
-            true
-        };
-        add(key.clone(), record.clone());
-        if is_head_key(&key)
-            && let Some((id, _)) = Head::of_scan(&key, record).0.chunks()
-        {
-            result = state.scan(&chunk_key(id, 0), &chunk_key(id, u32::MAX), &mut add);
-        }
-        page.hashes.push((key, hash.digest() as u64));
+        result = hash(state, &key, record, &mut bytes).map(|hash| page.hashes.push((key, hash)));
         result.is_ok()
     })?;
     result.map(|()| page)
+}
+
+/// Hashes a record with the rest of its value, and adds their size to `bytes`.
+fn hash(state: &dyn Reader, key: &Bytes, record: Bytes, bytes: &mut u64) -> Result<u64, StoreError> {
+    let mut hash = StateHash::new();
+    let mut add = |key: Bytes, record: Bytes| {
+        *bytes += RECORD_OVERHEAD_BYTES + (key.len() + record.len()) as u64;
+        hash.pair(&key, &record);
+        true
+    };
+    add(key.clone(), record.clone());
+    if is_head_key(key)
+        && let Some((id, _)) = Head::of_scan(key, record).0.chunks()
+    {
+        state.scan(&chunk_key(id, 0), &chunk_key(id, u32::MAX), &mut add)?;
+    }
+    Ok(hash.digest() as u64)
 }
 
 /// Says what a record is for, as a plural noun. Returns `None` for the head record of a key.
@@ -83,6 +88,7 @@ pub fn describe(state: &dyn Reader, store_key: &Bytes) -> Result<Option<(String,
         return Ok(None);
     }
     let Some(record) = state.get(store_key)? else { return Ok(None) };
+    let digest = hash(state, store_key, record.clone(), &mut 0)? as u32;
     let (head, tail) = Head::of_scan(store_key, record);
     let string = |start: &[u8], len: u64| match start.get(..EXCERPT_BYTES) {
         Some(start) if len > EXCERPT_BYTES as u64 => format!("\"{}\"... ({len} bytes)", start.escape_ascii()),
@@ -95,12 +101,15 @@ pub fn describe(state: &dyn Reader, store_key: &Bytes) -> Result<Option<(String,
             string(&state.get(&chunk_key(long.id, 0))?.unwrap_or_default(), long.len)
         }
         Value::String(Stored::Sparse(_)) => "bitmap".to_string(),
-        Value::Collection(collection) => collection.kind.name().to_string(),
+        Value::Collection(collection) => format!("{} ({} bytes)", collection.kind.name(), collection.bytes()),
     };
     let expiry = head.expiry.map(|time| format!(", expires at {}", time.0)).unwrap_or_default();
     let (database, key) = (database_of(store_key), user_key(store_key, &tail));
     Ok(Some((
         format!("database {database}, key \"{}\"", key.escape_ascii()),
-        format!("{value}{expiry}, written by entry {}", head.revision.0 >> Revision::COMMAND_BITS),
+        format!(
+            "{value}{expiry}, written by entry {}, digest {digest:08x}",
+            head.revision.0 >> Revision::COMMAND_BITS
+        ),
     )))
 }
