@@ -20,6 +20,7 @@ use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
     runtime::{Builder, Runtime},
+    sync::Semaphore,
     task::JoinSet,
     time::timeout,
 };
@@ -40,6 +41,10 @@ static HANDSHAKES: LazyLock<Runtime> = LazyLock::new(|| {
     let runtime = Builder::new_multi_thread().worker_threads(threads).thread_name("pontoon-tls").build();
     runtime.expect("a runtime without drivers needs no files")
 });
+
+/// Limits the new handshakes that are queued for those threads, so that the ones in progress finish
+/// first. The rest of a burst waits here, where its timeout hasn't started.
+static QUEUED: Semaphore = Semaphore::const_new(32);
 
 /// Paths of the PEM files for client TLS.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,7 +140,7 @@ impl Acceptor {
         // if the client may go without TLS.
         let limit = if may_be_plain { Duration::MAX } else { HANDSHAKE_TIMEOUT };
         if in_time(limit, is_offered(&stream)).await? {
-            let accepted = in_time(HANDSHAKE_TIMEOUT, self.handshake(stream)).await;
+            let accepted = self.handshake(stream).await;
             let accepted = accepted.map_err(|error| io::Error::other(format!("TLS: {error}")))?;
             let chain = accepted.get_ref().1.peer_certificates();
             let certificate = chain.and_then(|chain| self.clients.add(address.ip(), chain));
@@ -152,10 +157,16 @@ impl Acceptor {
     }
 
     async fn handshake(&self, stream: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+        let permit = QUEUED.acquire().await.expect("the semaphore stays open");
+        let accept = self.acceptor().accept(stream);
+        let work = async move {
+            drop(permit);
+            accept.await
+        };
         // Dropping the set cancels the handshake, and closes its socket.
         let mut task = JoinSet::new();
-        task.spawn_on(self.acceptor().accept(stream), HANDSHAKES.handle());
-        task.join_next().await.expect("the set has a task")?
+        task.spawn_on(work, HANDSHAKES.handle());
+        in_time(HANDSHAKE_TIMEOUT, async { task.join_next().await.expect("the set has a task")? }).await
     }
 }
 
