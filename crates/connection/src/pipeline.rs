@@ -2,7 +2,9 @@
 
 mod in_flight_limit;
 mod order;
+mod slot;
 mod timer;
+mod unordered;
 
 use std::{collections::VecDeque, sync::Arc, time::Instant};
 
@@ -10,15 +12,19 @@ use pontoon_kv::{Command, Refusal};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{self as resp, Protocol, Reply, Sink};
 
-use self::order::{Access, Order};
 pub(crate) use self::{in_flight_limit::InFlightLimit, order::Chaining};
 pub use self::{
     order::UNCHAINED_BYTES,
     timer::{RequestTimer, copies},
 };
+use self::{
+    order::{Access, Order},
+    slot::{Slot, State, Waiting},
+    unordered::Unordered,
+};
 use crate::{
     notify::{Invalidation, Mailbox},
-    protocol::Notice,
+    protocol::{Notice, UNORDERED_REPLY_BYTES_MAX},
     reply::{self, Wording},
 };
 
@@ -79,38 +85,8 @@ pub(crate) struct Pipeline {
     /// Number of the unanswered [bulk write](WRITE_VALUES_MAX).
     bulk_write: Option<u32>,
     order: Order,
-}
-
-#[derive(Debug)]
-struct Slot {
-    /// The protocol of this reply. `None` if the client wants no reply.
-    protocol: Option<Protocol>,
-    /// Whether this is a write without a session that may have been executed. The client must not
-    /// retry such a write.
-    may_write: bool,
-    state: State,
-}
-
-#[derive(Debug)]
-enum State {
-    Waiting(Waiting),
-    Postponed(Waiting),
-    /// The request wasn't executed. The client gets this error, unless a later request makes it
-    /// unsafe to retry the pipeline.
-    Refused(NotExecuted, Reply),
-    Done(Reply),
-    /// Invalidations for another connection, which wait for the earlier replies of this one.
-    Redirected(Arc<Mailbox>, Vec<Invalidation>),
-}
-
-#[derive(Debug)]
-struct Waiting {
-    bytes: u64,
-    values: usize,
-    access: Access,
-    /// A copy of a request that may be postponed.
-    copy: Option<Box<Request>>,
-    timer: RequestTimer,
+    /// Set from the first unordered read on.
+    unordered: Option<Box<Unordered>>,
 }
 
 impl Default for Pipeline {
@@ -128,6 +104,7 @@ impl Default for Pipeline {
             value_bytes: VALUE_BYTES_EXPECTED,
             bulk_write: None,
             order: Order::default(),
+            unordered: None,
         }
     }
 }
@@ -189,6 +166,9 @@ impl Pipeline {
         timer: RequestTimer,
     ) -> (u32, Request) {
         let number = self.first.wrapping_add(self.slots.len() as u32);
+        if access == Access::UnorderedRead && self.unordered.is_none() {
+            self.unordered = Some(Box::new(Unordered::new(self.first, &self.slots)));
+        }
         let command = request.command();
         let (bytes, mut values) = (command.map_or(0, memory_bytes), command.map_or(0, Command::values));
         if values > WRITE_VALUES_MAX && !command.is_some_and(Command::is_read) {
@@ -244,6 +224,9 @@ impl Pipeline {
         assert!(self.is_empty(), "a task runs alone");
         let number = self.first;
         self.first = number.wrapping_add(1);
+        if let Some(unordered) = &mut self.unordered {
+            unordered.on_skip();
+        }
         number
     }
 
@@ -275,6 +258,9 @@ impl Pipeline {
     }
 
     fn push_done(&mut self, state: State, protocol: Option<Protocol>) {
+        if let Some(unordered) = &mut self.unordered {
+            unordered.on_done(self.first.wrapping_add(self.slots.len() as u32));
+        }
         self.reply_bytes += state.reply_bytes();
         self.slots.push_back(Slot { protocol, may_write: false, state });
     }
@@ -304,9 +290,16 @@ impl Pipeline {
     pub(crate) fn answer_proxy(
         &mut self,
         number: u32,
-        answer: Answer,
+        mut answer: Answer,
         wording: impl Wording,
     ) -> Option<RequestTimer> {
+        if self.unordered.is_some()
+            && matches!(&answer, Answer::Reply(reply) if reply.bytes() > UNORDERED_REPLY_BYTES_MAX as u64)
+            && let State::Waiting(Waiting { access: Access::UnorderedRead, .. }) =
+                self.slots[number.wrapping_sub(self.first) as usize].state
+        {
+            answer = Answer::NotExecuted(NotExecuted::Refused(Refusal::Deferred));
+        }
         let Some(notice) = reply::notice(&answer, &wording) else {
             return self.answer(number, answer, wording);
         };
@@ -396,6 +389,9 @@ impl Pipeline {
             panic!("request {number} was answered twice");
         };
         self.order.leave(was.access);
+        if let Some(unordered) = &mut self.unordered {
+            unordered.on_done(number);
+        }
         self.bulk_write.take_if(|write| *write == number);
         self.request_bytes -= was.bytes;
         self.reply_bytes += reply_bytes;
@@ -411,13 +407,16 @@ impl Pipeline {
         was.timer
     }
 
-    /// Encodes the replies up to the first unanswered request.
+    /// Encodes the replies up to the first unanswered request, or all of them if [`Unordered`].
     ///
     /// Some clients retry a whole pipeline if its first request is refused. So the error code of a
     /// refusal allows a retry only if no write behind the refused request may have been
     /// executed.
     #[inline]
     pub(crate) fn encode(&mut self, out: &mut impl Sink) {
+        if let Some(unordered) = &mut self.unordered {
+            self.reply_bytes -= unordered.encode(self.first, &mut self.slots, out);
+        }
         // Between the requests of a pipeline, there's usually nothing to encode.
         if self.slots.front().is_some_and(|first| !matches!(first.state, State::Waiting(_))) {
             self.encode_answered(out);
@@ -430,6 +429,7 @@ impl Pipeline {
             match &slot.state {
                 State::Waiting(_) | State::Postponed(_) => break,
                 State::Redirected(target, all) => all.iter().for_each(|one| target.push(one.clone())),
+                State::Sent => {}
                 _ if slot.protocol.is_none() => {}
                 State::Done(reply) | State::Refused(NotExecuted::Refused(_), reply) => {
                     resp::encode(reply, slot.protocol.unwrap_or_default(), out)
@@ -446,24 +446,6 @@ impl Pipeline {
             self.reply_bytes -= slot.state.reply_bytes();
             self.slots.pop_front();
             self.first = self.first.wrapping_add(1);
-        }
-    }
-}
-
-impl Waiting {
-    /// Whether the request is one of [`Pipeline::reads`].
-    fn is_unlogged_read(&self) -> bool {
-        self.copy.is_some() && !matches!(self.access, Access::Guarded(_))
-    }
-}
-
-impl State {
-    fn reply_bytes(&self) -> usize {
-        match self {
-            State::Waiting(_) | State::Postponed(_) => 0,
-            State::Refused(..) => REPLY_OVERHEAD_BYTES,
-            State::Done(reply) => REPLY_OVERHEAD_BYTES + reply.bytes() as usize,
-            State::Redirected(_, invalidations) => invalidations.iter().map(Invalidation::bytes).sum(),
         }
     }
 }

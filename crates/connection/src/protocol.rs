@@ -35,6 +35,10 @@ pub(crate) const STATUS_INTERVAL: Duration = Duration::from_millis(40);
 /// Maximum number of words that envelopes add to a request.
 pub const ENVELOPE_WORDS_MAX: usize = 10;
 
+/// An [unordered](Control::Unordered) read with a larger reply is refused, because the replies
+/// behind it would have to wait for its transfer.
+pub const UNORDERED_REPLY_BYTES_MAX: usize = 64 << 10;
+
 /// How often a proxy is sent the position of an idle subscriber.
 pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -84,6 +88,9 @@ pub enum Control {
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
     State,
+    /// `PROXY UNORDERED`: the link's further reads belong to independent clients, so each is
+    /// answered as soon as possible. See [`Notice::Seek`]. Version 0.1.0 doesn't support this.
+    Unordered,
     /// `PROXY ABORT`: marks the open transaction as failed, because one of its commands was
     /// refused.
     Abort,
@@ -181,6 +188,7 @@ impl Control {
             }),
             (b"STREAMS", [_]) => Control::Streams,
             (b"STATE", []) => Control::State,
+            (b"UNORDERED", []) => Control::Unordered,
             (b"ABORT", []) => Control::Abort,
             (b"DISCARD", []) => Control::Discard,
             (b"WATCH", [database, revision, key]) => {

@@ -30,6 +30,8 @@ pub struct Proxied {
     grant: Grant,
     /// [`ReportedState::login`] for the next notice.
     pub login: Option<Vec<Bytes>>,
+    /// Whether the proxy has sent [`Control::Unordered`](crate::protocol::Control::Unordered).
+    pub is_unordered: bool,
     /// The id of the latest write.
     latest: Option<(SessionId, Seq)>,
     /// The position in the latest [`Notice::Messages`].
@@ -59,7 +61,7 @@ impl Sink for Pieces {
 impl Proxied {
     /// Creates the state of a link that has presented this grant.
     pub fn new(grant: Grant) -> Proxied {
-        Proxied { grant, login: None, latest: None, position: Position::default() }
+        Proxied { grant, login: None, is_unordered: false, latest: None, position: Position::default() }
     }
 
     /// Attaches the envelope's write id to an action. The id is ignored for requests that the
@@ -212,6 +214,21 @@ pub fn read_locally<S>(
                 && tracking.options().is_none() =>
         {
             Action::Request(Request::RecentRead(command))
+        }
+        action => action,
+    }
+}
+
+/// Lets a read on an [unordered](Proxied::is_unordered) link overtake others. Invalidations rely on
+/// the order of replies, so a connection that tracks keys keeps it.
+pub fn read_unordered<S>(action: Action<S>, tracking: &Tracking) -> Action<S> {
+    match action {
+        action if tracking.options().is_some() => action,
+        Action::Request(Request::Plain(command)) if command.is_read() => {
+            Action::Request(Request::UnorderedRead { command, is_recent: false })
+        }
+        Action::Request(Request::RecentRead(command)) => {
+            Action::Request(Request::UnorderedRead { command, is_recent: true })
         }
         action => action,
     }

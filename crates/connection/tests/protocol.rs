@@ -115,3 +115,9 @@ fn notices_keep_their_version_5_encoding() {
     let fields = "*1 $1 l *1 *1 $1 r *3 #t *1 $1 w #f *1 #f #f #t $4 0-99";
     assert_notice(Notice::State(state), &format!("*8 +state {fields}"));
 }
+
+#[test]
+fn unordered_links_keep_their_encoding() {
+    assert_eq!(Control::parse(&words("PROXY UNORDERED")), Some(Control::Unordered));
+    assert_notice(Notice::Seek(-2), "*2 +seek :-2");
+}

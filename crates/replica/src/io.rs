@@ -35,6 +35,13 @@ pub enum Request {
     /// Like [`Request::LocalRead`], but also observes every write that was acknowledged more than a
     /// second ago. A member without such a recent read index asks for one, as for any other read.
     RecentRead(Command),
+    /// A read that [may overtake](Read::may_overtake) others.
+    UnorderedRead {
+        /// The read-only command to execute.
+        command: Command,
+        /// Whether the read may be as stale as a [`Request::RecentRead`].
+        is_recent: bool,
+    },
     /// A write that consumes data for a blocking command such as `BLPOP`. The data would be lost if
     /// the client missed the reply, so once the write is proposed, its deadline is suspended until
     /// [`Input::ClientLeft`].
@@ -93,6 +100,7 @@ impl Request {
             | Request::Guarded(_, command)
             | Request::LocalRead(command)
             | Request::RecentRead(command)
+            | Request::UnorderedRead { command, .. }
             | Request::Take(command)
             | Request::WithId(_, command) => Some(command),
             _ => None,
@@ -133,6 +141,8 @@ pub struct Read {
     /// The tick at which the replica stops waiting and answers that the read was not executed.
     /// Return this tick in [`Input::ReadsBegun`].
     pub deadline: u64,
+    /// Whether the read needn't wait for the earlier reads of its connection.
+    pub may_overtake: bool,
 }
 
 /// An event for [`Replica::step`](crate::Replica::step).

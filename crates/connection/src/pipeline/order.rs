@@ -56,6 +56,8 @@ pub(crate) enum Chaining {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Access {
     Unordered,
+    /// A read whose reply is unordered too.
+    UnorderedRead,
     Write,
     /// A read in the log.
     LoggedRead,
@@ -85,6 +87,7 @@ impl Order {
             Request::WithId(..) if request.is_once() => Some(Access::Unordered),
             Request::Plain(_) | Request::WithId(..) => (self.reads == 0).then_some(Access::Write),
             Request::LoggedRead(_) => (self.reads == 0).then_some(Access::LoggedRead),
+            Request::UnorderedRead { .. } => Some(Access::UnorderedRead),
             _ => Some(Access::Unordered),
         }
     }
@@ -130,7 +133,7 @@ impl Order {
 
     fn count(&mut self, access: Access) -> Option<&mut u32> {
         match access {
-            Access::Unordered => None,
+            Access::Unordered | Access::UnorderedRead => None,
             Access::Write => Some(&mut self.writes),
             Access::LoggedRead => Some(&mut self.logged_reads),
             Access::Read | Access::RecentRead => Some(&mut self.reads),

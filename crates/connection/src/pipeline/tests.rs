@@ -173,3 +173,29 @@ fn a_local_read_never_overtakes_an_earlier_request() {
         assert_eq!(submitted, expected);
     }
 }
+
+#[test]
+fn unordered_replies_tell_the_proxy_where_they_belong() {
+    let (mut pipeline, mut output) = (Pipeline { first: u32::MAX, ..Pipeline::default() }, BytesMut::new());
+    let [slow, fast] = [(); 2].map(|()| {
+        let request = Request::UnorderedRead { command: get(), is_recent: false };
+        let timer = RequestTimer::new(get().spec(), Vec::new());
+        pipeline.submit(request, Access::UnorderedRead, Some(Protocol::Resp2), timer).0
+    });
+    let mut expect = |pipeline: &mut Pipeline, offset, replies: &str| {
+        let mut expected = BytesMut::new();
+        Notice::Seek(offset).encode(&mut expected);
+        expected.extend_from_slice(replies.as_bytes());
+        pipeline.encode(&mut output);
+        assert_eq!(output.split(), expected);
+    };
+    pipeline.answer_proxy(fast, Answer::Reply(Reply::Integer(1)), wording);
+    pipeline.complete(Reply::Integer(2), Some(Protocol::Resp2));
+    expect(&mut pipeline, 1, ":1\r\n:2\r\n");
+    pipeline.answer_proxy(slow, Answer::Reply(Reply::Integer(0)), wording);
+    expect(&mut pipeline, -3, ":0\r\n");
+    pipeline.skip();
+    pipeline.complete(Reply::Integer(3), Some(Protocol::Resp2));
+    expect(&mut pipeline, 2, ":3\r\n");
+    assert_eq!(pipeline.bytes(), 0);
+}

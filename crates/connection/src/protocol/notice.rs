@@ -43,6 +43,9 @@ pub enum Notice {
     /// The server is closing the connection because it's short of memory, so a retry may succeed.
     /// A proxy of version 0.1.0 gets [`Notice::Killed`] instead.
     Evicted,
+    /// On an [unordered](super::Control::Unordered) link, the replies skip this many requests, or
+    /// go back if the number is negative. They continue in order from there.
+    Seek(i64),
 }
 
 /// The reason for [`Notice::Refused`].
@@ -204,6 +207,7 @@ impl From<Notice> for Reply {
             Notice::Resolved(words) => ("resolved", vec![list(words)]),
             Notice::Invalidation(encoded) => ("invalidation", vec![Reply::Bytes(encoded)]),
             Notice::Redirect => ("redirect", Vec::new()),
+            Notice::Seek(offset) => ("seek", vec![Reply::Integer(offset)]),
             Notice::Killed => ("killed", Vec::new()),
             Notice::Evicted => ("evicted", Vec::new()),
         };
@@ -281,6 +285,7 @@ impl Notice {
             ("resolved", [request]) => Notice::Resolved(words(request)?),
             ("invalidation", [Bytes(encoded)]) => Notice::Invalidation(encoded.clone()),
             ("redirect", []) => Notice::Redirect,
+            ("seek", [Integer(offset)]) => Notice::Seek(*offset),
             ("killed", []) => Notice::Killed,
             ("evicted", []) => Notice::Evicted,
             _ => return None,

@@ -137,6 +137,7 @@ impl Lane {
             | Notice::Refused(..)
             | Notice::State(_)
             | Notice::Resolved(_)
+            | Notice::Seek(_)
             | Notice::Status(_) => {
                 self.drop_link(client, env.now, InFlight::MayHaveRun);
             }

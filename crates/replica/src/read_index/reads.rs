@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Index, NodeId,
+    Index, NodeId,
     mutants::{Mutant, planted},
 };
 
@@ -84,9 +84,9 @@ impl Reads {
         self.len + self.executing.len()
     }
 
-    pub(crate) fn push(&mut self, ticket: Ticket, command: Command, deadline: u64) {
+    pub(crate) fn push(&mut self, read: Read) {
         self.len += 1;
-        self.waiting.push(Read { ticket, command, deadline });
+        self.waiting.push(read);
     }
 
     /// Adds a read that needs no round, and waits only until `index` is applied.
@@ -105,7 +105,7 @@ impl Reads {
                 self.local_reads += 1;
                 self.push_at(index.max(committed), read);
             }
-            _ => self.push(read.ticket, read.command, read.deadline),
+            _ => self.push(read),
         }
     }
 
@@ -250,11 +250,18 @@ fn append(list: &mut Vec<Read>, reads: Vec<Read>) {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_kv::Command;
+
     use super::*;
     use crate::NotExecuted;
 
     fn read(reads: &mut Reads, ticket: u64) {
-        reads.push(Ticket(ticket), Command::get("k"), 100);
+        reads.push(Read {
+            ticket: Ticket(ticket),
+            command: Command::get("k"),
+            deadline: 100,
+            may_overtake: false,
+        });
     }
 
     fn request(round: &'static str) -> ReadIndexRequest {
@@ -280,7 +287,7 @@ mod tests {
         let recent = |reads: &mut Reads, committed| {
             reads.push_recent(
                 Index(committed),
-                Read { ticket: Ticket(1), command: Command::get("k"), deadline: 100 },
+                Read { ticket: Ticket(1), command: Command::get("k"), deadline: 100, may_overtake: false },
             );
         };
         let mut reads = Reads::default();

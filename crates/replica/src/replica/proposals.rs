@@ -65,23 +65,27 @@ impl Replica {
         }
         let bytes = request.command().map_or(0, Command::bytes);
         let deadline = self.now + self.config.request_timeout_ticks;
+        let may_overtake = matches!(request, Request::UnorderedRead { .. });
+        let read = |command| Read { ticket, command, deadline, may_overtake };
         let proposal = match request {
             Request::Plain(command) if command.is_read() => {
-                return self.read_index.reads.push(ticket, command, deadline);
+                return self.read_index.reads.push(read(command));
             }
             Request::WithId(write_id, command)
                 if write_id.kind == WriteKind::Unordered && command.is_read() =>
             {
-                return self.read_index.reads.push(ticket, command, deadline);
+                return self.read_index.reads.push(read(command));
             }
             Request::LocalRead(command) if self.leader().is_some() => {
                 let committed = Index(self.raft.raft.raft_log.committed);
-                return self.read_index.reads.push_at(committed, Read { ticket, command, deadline });
+                return self.read_index.reads.push_at(committed, read(command));
             }
-            Request::LocalRead(command) => return self.read_index.reads.push(ticket, command, deadline),
-            Request::RecentRead(command) => {
+            Request::LocalRead(command) | Request::UnorderedRead { command, is_recent: false } => {
+                return self.read_index.reads.push(read(command));
+            }
+            Request::RecentRead(command) | Request::UnorderedRead { command, is_recent: true } => {
                 let committed = Index(self.raft.raft.raft_log.committed);
-                return self.read_index.reads.push_recent(committed, Read { ticket, command, deadline });
+                return self.read_index.reads.push_recent(committed, read(command));
             }
             Request::Plain(command) | Request::LoggedRead(command) => {
                 return self.requests.push_command(ticket, None, Guard::None, command, bytes, deadline);

@@ -44,7 +44,7 @@ pub(crate) type ReadBatch = Vec<(Ticket, Command)>;
 /// behind submitted reads of the same connection, or need a [`Turn`] on a long-read thread.
 ///
 /// - Reads of one connection are executed in order. So a client never gets an older value of a key
-///   after a newer one.
+///   after a newer one. Only a cached read that [may overtake](Read::may_overtake) is exempt.
 /// - Short reads of different connections don't wait for one another.
 /// - A connection has waiting reads only while it has submitted ones, or is in `turns`.
 pub(crate) struct ReadScheduler {
@@ -103,15 +103,15 @@ impl ReadScheduler {
             let key = |read: &Read| pontoon_kv::sole_key(&read.command).unwrap_or_default();
             let records = cached(&batch.iter().map(key).collect::<Vec<_>>());
             assert_eq!(records.len(), batch.len(), "there is a result for each read");
-            for (record, Read { ticket, command, deadline }) in records.into_iter().zip(&mut reads) {
+            for (record, Read { ticket, command, deadline, may_overtake }) in
+                records.into_iter().zip(&mut reads)
+            {
                 let connection = connection_of(ticket);
-                if self.must_wait(connection) {
-                    self.waiting.insert(ticket, command);
-                    scheduled.deadlines.push((ticket, deadline));
-                    continue;
-                }
-                let is_next =
-                    unanswered_connections.is_empty() || !unanswered_connections.contains(&connection);
+                let must_wait = self.must_wait(connection);
+                let is_next = may_overtake
+                    || !must_wait
+                        && (unanswered_connections.is_empty()
+                            || !unanswered_connections.contains(&connection));
                 let record = if is_next && answered_bytes < ANSWERED_BYTES_MAX { record } else { None };
                 context.seed = ticket.0;
                 if let Some(reply) = record.and_then(|record| {
@@ -125,6 +125,9 @@ impl ReadScheduler {
                 }) {
                     answered_bytes += reply.bytes();
                     scheduled.answers.push((ticket, Answer::Reply(reply)));
+                } else if must_wait {
+                    self.waiting.insert(ticket, command);
+                    scheduled.deadlines.push((ticket, deadline));
                 } else if self.submitted_bytes >= SUBMITTED_BYTES_MAX {
                     scheduled.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy)));
                 } else {
@@ -272,7 +275,12 @@ mod tests {
 
     /// A read of one record, which may be cached.
     fn get(connection: u64, number: u64) -> Read {
-        Read { ticket: ticket(connection, number), command: Command::get("k"), deadline: 100 }
+        Read {
+            ticket: ticket(connection, number),
+            command: Command::get("k"),
+            deadline: 100,
+            may_overtake: false,
+        }
     }
 
     /// A read that is always submitted.
@@ -335,6 +343,17 @@ mod tests {
             scheduler.schedule(vec![get(1, 5)], all_cached, NO_STRINGS, ReadContext::default()).answers.len(),
             1
         );
+    }
+
+    #[test]
+    fn a_cached_unordered_read_overtakes_disk_reads() {
+        let mut scheduler = ReadScheduler::new(TIMEOUT);
+        for first in [1, 3] {
+            let reads = [mget(1, first), get(1, first + 1)].map(|read| Read { may_overtake: true, ..read });
+            let scheduled = scheduler.schedule(reads.into(), all_cached, NO_STRINGS, ReadContext::default());
+            assert_eq!(tickets(&scheduled.answers), [ticket(1, first + 1)]);
+        }
+        assert_eq!(tickets(&scheduler.on_done([ticket(1, 1)].into_iter())), [ticket(1, 3)]);
     }
 
     fn with_long_reads(reads: Vec<Read>, now: Instant) -> ReadScheduler {

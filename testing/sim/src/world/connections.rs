@@ -22,7 +22,7 @@ use pontoon_connection::{
     blocking::wait_for_data,
     notify::{BlockedClients, Subscription, Topic},
     protocol::{Control, Envelope, Status},
-    proxy::{Proxied, check_cluster, check_shard, ping, read_locally, read_nothing, requeue},
+    proxy::{Proxied, check_cluster, check_shard, ping, read_locally, read_nothing, read_unordered, requeue},
     pubsub,
     tracking::{Options, Tracking},
     transaction::Transaction,
@@ -163,12 +163,16 @@ impl State {
         let Some(user) = self.user else { return logins::demand_login() };
         let waited_ms = envelope.age.unwrap_or_default().as_millis() as u64;
         let action = if words.is_empty() { read_nothing() } else { self.command(&words, waited_ms, limits) };
-        match &mut self.proxy {
+        let action = match &mut self.proxy {
             Some(_) if envelope.is_local => {
                 read_locally(action, &self.topology.members.limits, &self.transaction, &self.tracking)
             }
             Some(proxy) => proxy.with_id(envelope, user, action),
             None => action,
+        };
+        match &self.proxy {
+            Some(proxy) if proxy.is_unordered => read_unordered(action, &self.tracking),
+            _ => action,
         }
     }
 
@@ -192,6 +196,7 @@ impl State {
             Control::Credentials(_) => unreachable!("a simulated proxy has no files"),
             Control::Streams => unreachable!("a simulated transport needs no handshake"),
             Control::OtherVersion(_) => unreachable!("there's one version"),
+            Control::Unordered => self.proxy.as_mut().expect("the proxy has begun").is_unordered = true,
             Control::Discard => self.transaction = Transaction::default(),
             Control::Abort => self.transaction.refuse_command(),
             Control::Watch(database, revision, key) => {
@@ -248,7 +253,7 @@ impl State {
             (b"PING", _) => Action::Reply(Reply::Status("PONG".into())),
             (b"PROXY", _) => Action::Reply(Reply::Error("ERR unknown command".into())),
             (b"HELLO", _) => {
-                self.protocol = Protocol::Resp3;
+                self.protocol = if words[1] == "2" { Protocol::Resp2 } else { Protocol::Resp3 };
                 Action::Reply(Reply::Ok)
             }
             (b"SELECT", _) => {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_connection::{
     Progress, Task, copies,
     protocol::{Control, Envelope},
-    proxy::{read_locally, read_nothing},
+    proxy::{read_locally, read_nothing, read_unordered},
 };
 use pontoon_kv::{
     Change, Command,
@@ -59,6 +59,9 @@ pub(crate) fn interpret(
     if envelope.is_local && state.is_login_confirmed() {
         action =
             action.map(|action| read_locally(action, &service.limits(), &state.transaction, &state.tracking));
+    }
+    if state.proxy.as_ref().is_some_and(|proxy| proxy.is_unordered) {
+        action = action.map(|action| read_unordered(action, &state.tracking));
     }
     if let Ok(action) = &mut action
         && action.request().is_some_and(Request::changes_metadata)

@@ -60,6 +60,10 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
         Control::Requeue(grant, session, seq) => {
             requeue(Credentials { user: state.principal()?, grant: Some(grant) }, session, seq)
         }
+        Control::Unordered => {
+            state.proxy.as_mut().ok_or(Reject::Syntax)?.is_unordered = true;
+            Action::Reply(Reply::Ok)
+        }
         Control::Discard => {
             state.transaction = Transaction::default();
             state.tracking.set_exception(false);
