@@ -4,6 +4,7 @@ mod admin;
 mod client;
 mod credentials;
 mod handshake;
+mod links;
 mod listener;
 mod memory;
 mod pipelines;
@@ -37,8 +38,8 @@ use tokio::{
 use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
-use self::{memory::Memory, pipelines::Pipelines, transports::Transports};
-use crate::{RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
+use self::{memory::Memory, transports::Transports};
+use crate::{PipelineLimits, RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -66,8 +67,8 @@ pub struct Settings {
     pub memory_bytes: usize,
     /// Whether the proxy splits `MGET` and the like: see [`Router::split_commands`].
     pub splits_commands: bool,
-    /// Whether the short reads of many clients may share a pipeline under load.
-    pub auto_pipelines: bool,
+    /// When the short reads of many clients share a pipeline.
+    pub pipelines: PipelineLimits,
     /// Whether to delay connecting to the servers until the first client arrives.
     pub is_lazy: bool,
     /// TLS for the clients of a TCP port, or `None` for plaintext.
@@ -95,7 +96,7 @@ impl Settings {
             connections_max: Settings::CONNECTIONS_MAX,
             memory_bytes: Settings::MEMORY_BYTES,
             splits_commands: false,
-            auto_pipelines: true,
+            pipelines: PipelineLimits::default(),
             is_lazy: false,
             tls: None,
             drain_delay: Duration::ZERO,
@@ -110,7 +111,7 @@ pub struct Proxy {
     start: Instant,
     router: RefCell<Router>,
     memory: Memory,
-    pipelines: Pipelines,
+    pipelines: pipelines::Shared,
     transports: Transports,
     unauthenticated: Arc<UnauthenticatedList>,
     /// Whether the proxy has been asked to stop. The drain follows after `drain_delay`.
@@ -153,7 +154,7 @@ impl Proxy {
         let proxy = Rc::new(Proxy {
             router: RefCell::new(router),
             memory: Memory::new(settings.memory_bytes),
-            pipelines: Pipelines::default(),
+            pipelines: pipelines::Shared::new(settings.pipelines),
             transports: Transports::default(),
             unauthenticated: Arc::default(),
             settings,
@@ -247,6 +248,7 @@ impl Proxy {
         let mut is_closing = false;
         spawn_local(self.clone().log_problems());
         spawn_local(credentials::watch(self.clone()));
+        spawn_local(pipelines::run(self.clone()));
         loop {
             let wake_at = self.router.borrow().wake_at();
             let inputs = tokio::select! {

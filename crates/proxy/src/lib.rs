@@ -21,8 +21,9 @@
 //! - A new connection waits for any writes that earlier connections abandoned.
 //! - In a sharded cluster, the router does all of this per shard, and a relay has a link to each
 //!   shard it uses. The links work in parallel, and the relay puts their replies back in order.
+//! - Under load, short reads bypass their relays, and share the links of [`Pipelines`].
 //!
-//! `Router` and `Relay` have no sockets or clock, so they also run in the simulator. [`Proxy`]
+//! These state machines have no sockets or clock, so they also run in the simulator. [`Proxy`]
 //! drives them on a single thread.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
@@ -39,6 +40,6 @@ mod sessions;
 mod timing;
 
 pub use driver::{Listener, Proxy, Settings, bind_port};
-pub use relay::{Buffers, Drain, LinkEnd, Links, Relay};
+pub use relay::{Buffers, Drain, LinkEnd, Links, PipelineLimits, Pipelines, Relay, Seat, Sharing};
 pub use router::{Counts, Router, Woken};
 pub use sessions::RelayId;

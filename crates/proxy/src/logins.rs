@@ -1,7 +1,8 @@
 //! A cache of the credentials that servers have accepted on the proxy's links.
 //!
 //! The cache grants no access. It only tells the proxy to preserve write order for a client that
-//! sends `AUTH` and a write, and then disconnects before the reply.
+//! sends `AUTH` and a write, and then disconnects before the reply, and which passwords are still
+//! worth trying for a shared pipeline.
 
 use std::collections::BTreeSet;
 

@@ -28,6 +28,7 @@ mod link;
 mod login;
 mod merge;
 mod multi_shard;
+mod pipelines;
 mod place;
 mod pops;
 mod queue;
@@ -45,6 +46,7 @@ use std::time::Duration;
 use pontoon_connection::protocol::PROXY;
 use pontoon_kv::registry::RequestPolicy;
 
+pub(crate) use self::drain::DRAIN_TIME_MAX;
 use self::{
     abandoned_writes::{Arrival, Hangup},
     client::{Client, REPLY_BYTES_MAX},
@@ -56,11 +58,11 @@ use self::{
     request::PendingRequest,
     steering::Mode,
 };
-pub use self::{client::Buffers, drain::Drain, link::LinkEnd};
-pub(crate) use self::{
-    context::Identity,
-    drain::DRAIN_TIME_MAX,
-    sharing::{SHARED_BYTES_MAX, is_shareable},
+pub use self::{
+    client::Buffers,
+    drain::Drain,
+    link::LinkEnd,
+    pipelines::{PipelineLimits, Pipelines, Seat, Sharing},
 };
 use crate::{Router, sessions::RelayId};
 

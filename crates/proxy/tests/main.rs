@@ -8,6 +8,7 @@ mod drain;
 mod lanes;
 mod local_reads;
 mod login;
+mod pipelines;
 mod pops;
 mod relay;
 mod retries;

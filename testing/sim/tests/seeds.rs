@@ -44,6 +44,7 @@ fn some_seeds_pass_with_a_proxy() {
         "requeued jobs",
         "jobs for impatient workers",
         "stalled readers",
+        "shared reads",
         "clients without a login",
         "large reads between writes",
     ] {

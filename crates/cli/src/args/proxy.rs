@@ -72,8 +72,7 @@ pub struct ProxyArgs {
     /// across shards. Split commands aren't atomic
     #[arg(long, env = "PONTOON_PROXY_SPLIT_COMMANDS")]
     pub split_commands: bool,
-    /// Never combine the short reads of many clients into one pipeline. This costs throughput, but
-    /// one client's slow read then can't delay another's
+    /// Never combine the short reads of many clients into one pipeline
     #[arg(long, env = "PONTOON_PROXY_NO_AUTO_PIPELINING")]
     pub no_auto_pipelining: bool,
     /// HTTP address for /metrics, /livez and /readyz

@@ -8,7 +8,7 @@ use pontoon_cli_support::terminal::{
     output,
 };
 use pontoon_net::tls::{Acceptor, TlsFiles};
-use pontoon_proxy::{Listener, Proxy, Settings, bind_port};
+use pontoon_proxy::{Listener, PipelineLimits, Proxy, Settings, bind_port};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
@@ -33,7 +33,10 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         drain_delay: args.drain_time.0,
         request_timeout,
         splits_commands: args.split_commands,
-        auto_pipelines: !args.no_auto_pipelining,
+        pipelines: match args.no_auto_pipelining {
+            true => PipelineLimits { pipelines_max: 0, ..PipelineLimits::default() },
+            false => PipelineLimits::default(),
+        },
         connections_max: connections_max(args.connections_max),
         memory_bytes: usize::try_from(args.memory_bytes.0).unwrap_or(usize::MAX),
         ..Settings::new(clerk_options(args.client)?)

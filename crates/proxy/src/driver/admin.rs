@@ -65,8 +65,7 @@ pub(super) async fn serve(listener: TcpListener, proxy: Rc<Proxy>) {
 fn respond(request: &Request<Incoming>, proxy: &Proxy) -> Response<Full<Bytes>> {
     let (status, text) = match request.uri().path() {
         "/metrics" => {
-            let (clients, memory_bytes) =
-                (proxy.wakers.borrow().range(..super::pipelines::FIRST_ID).count(), proxy.memory.bytes());
+            let (clients, memory_bytes) = (proxy.wakers.borrow().len(), proxy.memory.bytes());
             let own = proxy.router.borrow().metrics(proxy.start.elapsed(), clients, memory_bytes);
             (
                 StatusCode::OK,

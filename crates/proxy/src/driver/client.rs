@@ -15,7 +15,6 @@ use std::{
 use bytes::{Buf, BytesMut};
 use pontoon_clerk::transport::{Reader, Writer};
 use pontoon_net::{
-    Stream,
     task::{Interrupt, if_ready},
     unauthenticated::Unauthenticated,
 };
@@ -26,11 +25,11 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use super::{Proxy, handshake::Incoming, memory::Reception, pipelines::Sharing};
-use crate::{Buffers, Drain, Links, Relay, RelayId, relay::REQUEST_BYTES_MAX};
+use super::{Proxy, handshake::Incoming, links::LinkStreams, memory::Reception, pipelines::Seated};
+use crate::{Buffers, Drain, Relay, RelayId, relay::REQUEST_BYTES_MAX};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
-const READ_BYTES: usize = 4 << 10;
+pub(super) const READ_BYTES: usize = 4 << 10;
 
 /// An empty buffer with more memory than this is freed.
 const IDLE_BYTES_MAX: usize = 64 << 10;
@@ -39,25 +38,16 @@ const IDLE_BYTES_MAX: usize = 64 << 10;
 /// connection, and the client could lose its last replies.
 const LINGER: Duration = Duration::from_millis(250);
 
-/// The streams of the relay's links.
-#[derive(Default)]
-pub(super) struct LinkStreams(Vec<Stream>);
-
 /// A guard that unregisters and ends a relay, even if its task is cancelled.
-pub(super) struct Registered<'a> {
+struct Registered<'a> {
     proxy: &'a Proxy,
     id: RelayId,
-    pub(super) relay: Relay,
+    relay: Relay,
 }
 
 impl<'a> Registered<'a> {
     /// Lets the router wake the current task through `interrupt`.
-    pub(super) async fn new(
-        proxy: &'a Proxy,
-        id: RelayId,
-        relay: Relay,
-        interrupt: &Arc<Interrupt>,
-    ) -> Registered<'a> {
+    async fn new(proxy: &'a Proxy, id: RelayId, relay: Relay, interrupt: &Arc<Interrupt>) -> Registered<'a> {
         interrupt.attach().await;
         proxy.wakers.borrow_mut().insert(id, interrupt.clone().into());
         Registered { proxy, id, relay }
@@ -121,7 +111,7 @@ async fn relay_bytes(
     let (share, mut streams, mut is_gone) =
         (proxy.memory.share(waker.clone()), LinkStreams::default(), false);
     let (mut timer, mut timer_at) = (pin!(sleep_until(proxy.start)), None);
-    let (mut needs_flush, mut sharing) = (false, Sharing::default());
+    let (mut needs_flush, seated) = (false, Seated::new(proxy).await);
     loop {
         pontoon_os::prefetch(relay);
         if interrupt.take() {
@@ -157,7 +147,7 @@ async fn relay_bytes(
             relay.buffers().to_client.clear();
             continue;
         }
-        streams.follow(relay, proxy, now);
+        streams.follow(relay.ends().1.each(), proxy, now);
         if !share.set(relay) || relay.is_done() && relay.buffers().to_client.is_empty() {
             return relay.is_done();
         }
@@ -171,20 +161,20 @@ async fn relay_bytes(
         }
         let (takes_requests, reception) = (relay.takes_requests(), share.may_receive(relay));
         let takes_replies = relay.takes_replies() && reception == Reception::Open;
-        if let Some(pipeline) = sharing.find(proxy, relay, now)
-            && !(is_gone || needs_flush)
-            && streams.are_quiet(&waker)
-        {
-            needs_flush = sharing.serve(pipeline, (reader, writer), relay, &interrupt, proxy.start).await;
-            continue;
+        if proxy.drains_from.get().is_none() && seated.admit(relay, now) {
+            if !(is_gone || needs_flush) && streams.are_quiet(&waker) {
+                needs_flush = seated.serve(reader, writer, relay, &interrupt).await;
+                continue;
+            }
+            seated.release(relay);
         }
         let is_refusing = relay.is_refusing();
-        let (Buffers { from_client, to_client }, links) = relay.ends();
+        let (Buffers { from_client, to_client }, mut links) = relay.ends();
         let has_replies = !to_client.is_empty() || needs_flush;
         tokio::select! {
             biased;
             written = write(writer, to_client, &mut needs_flush), if has_replies => is_gone = written.is_err(),
-            passed = streams.transfer(links, takes_replies) => {
+            passed = poll_fn(|context| streams.poll_transfer(context, links.each(), takes_replies)) => {
                 if let Err((id, error)) = passed {
                     debug!(%error, "link lost");
                     proxy.with_router(|router| relay.on_link_lost(id, &error.to_string(), proxy.start.elapsed(), router));
@@ -228,61 +218,6 @@ async fn drain(relay: &mut Relay, reader: &mut Reader, began_at: Duration, now: 
         },
     }
     step
-}
-
-impl LinkStreams {
-    /// Opens and closes streams, so that they match the relay's links, in the same order.
-    pub(super) fn follow(&mut self, relay: &mut Relay, proxy: &Proxy, now: Duration) {
-        let mut count = 0;
-        for end in relay.ends().1.each() {
-            let found = self.0[count..].iter().position(|stream| stream.id() == end.id);
-            let at = found.map_or(self.0.len(), |found| count + found);
-            if found.is_none() {
-                self.0.push(proxy.transports.open(end.id, end.server, &proxy.settings.clerk, now));
-            }
-            self.0.swap(count, at);
-            count += 1;
-        }
-        self.0.truncate(count);
-    }
-
-    /// Whether no stream has input or has ended. If so, `waker` is called once that changes.
-    fn are_quiet(&self, waker: &Waker) -> bool {
-        self.0.iter().all(|stream| stream.poll_take(&Context::from_waker(waker), |_| {}).is_pending())
-    }
-
-    /// Moves the bytes of all links until the relay must advance. An error has the id of its link.
-    pub(super) async fn transfer(&self, mut links: Links<'_>, reads: bool) -> Result<(), (u64, io::Error)> {
-        poll_fn(|context| {
-            let mut result = Poll::Pending;
-            for (mut stream, end) in self.0.iter().zip(links.each()) {
-                let unsent = end.to_server.len();
-                if unsent > 0 {
-                    // After an error, the last replies may be waiting. The read ends the link.
-                    drop(pin!(stream.write_all_buf(end.to_server)).poll(context));
-                    shrink(end.to_server);
-                }
-                // Only a large upload matters for the relay's deadlines and its share of memory.
-                if unsent - end.to_server.len() >= READ_BYTES {
-                    result = Poll::Ready(Ok(()));
-                }
-                if end.from_server.is_empty() {
-                    *end.from_server = BytesMut::new();
-                }
-                if reads
-                    && !end.is_paused
-                    && stream
-                        .poll_read_all(context, end.from_server)
-                        .map_err(|error| (end.id, error))?
-                        .is_ready()
-                {
-                    result = Poll::Ready(Ok(()));
-                }
-            }
-            result
-        })
-        .await
-    }
 }
 
 /// Appends some bytes to the buffer. The end of the input is an error.
@@ -338,7 +273,7 @@ pub(super) async fn write(
     Ok(())
 }
 
-fn shrink(buffer: &mut BytesMut) {
+pub(super) fn shrink(buffer: &mut BytesMut) {
     if buffer.is_empty() && buffer.try_reclaim(IDLE_BYTES_MAX) {
         *buffer = BytesMut::new();
     }

@@ -56,8 +56,8 @@ pub(super) struct Client {
     pub(super) redirect: Option<Redirect>,
     /// Whether a cache behind a `REDIRECT` may have missed an invalidation.
     pub(super) is_redirect_stale: bool,
-    /// Until when the client's reads may be [shared](super::sharing).
-    pub(super) shares_until: Duration,
+    /// When the client last proved that its reads may be [shared](super::sharing).
+    pub(super) proved_at: Option<Duration>,
 }
 
 impl Client {
@@ -74,7 +74,7 @@ impl Client {
             login: Login::Missing,
             redirect: None,
             is_redirect_stale: false,
-            shares_until: Duration::ZERO,
+            proved_at: None,
         }
     }
 

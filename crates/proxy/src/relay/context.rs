@@ -25,7 +25,7 @@ use super::{
     place::{is_word, slot_of},
     request,
 };
-use crate::{router::Route, sessions::RelayId};
+use crate::{logins::LoginDigest, router::Route, sessions::RelayId};
 
 pub(super) const QUEUED: &[u8] = b"+QUEUED\r\n";
 
@@ -44,8 +44,8 @@ pub(super) struct Context {
 }
 
 /// The part of a [`Context`] that determines the reply to a read.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct Identity {
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Identity {
     login: Vec<Bytes>,
     database: u8,
     is_resp3: bool,
@@ -123,6 +123,11 @@ impl Context {
 
     pub(super) fn has_login(&self) -> bool {
         !self.login.is_empty()
+    }
+
+    pub(super) fn login_digest(&self) -> Option<LoginDigest> {
+        let [_, name, password] = &self.login[..] else { return None };
+        Some(LoginDigest::new(name, password))
     }
 
     /// A hash of the name of the client's user.

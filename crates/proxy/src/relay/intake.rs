@@ -28,6 +28,8 @@ pub(super) struct Intake {
     pub(super) count: u64,
     /// The time of the latest request.
     pub(super) received_at: Duration,
+    /// When the next request arrived, if a shared pipeline has held it since.
+    pub(super) held_since: Option<Duration>,
     /// Whether the open transaction contains a write, or `None` outside `MULTI`. The server may
     /// have refused any of these commands, so this is used only to decide when later writes are
     /// sent.
@@ -71,6 +73,7 @@ impl Intake {
             parser: RequestParser::new(limits),
             count: 0,
             received_at: Duration::ZERO,
+            held_since: None,
             transaction_has_write: None,
             reply_mode: ReplyMode::On,
             redirect_member: None,
@@ -107,6 +110,9 @@ impl Intake {
             }
         };
         self.received_at = env.now;
+        if let Some(since) = self.held_since.take() {
+            request.received_at = since;
+        }
         request.position = self.count;
         self.count += 1;
         Some(request)

@@ -7,6 +7,7 @@
 
 mod addresses;
 mod failovers;
+mod pipelines;
 mod random_runs;
 mod restarts;
 mod retrying_clients;
@@ -29,7 +30,7 @@ use pontoon_clerk::{
 };
 use pontoon_connection::protocol::{Role, Status};
 use pontoon_net::multiplexer::Side;
-use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
+use pontoon_proxy::{LinkEnd, Pipelines, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
 
 pub(super) use self::addresses::describe;
@@ -58,6 +59,9 @@ pub(super) struct Proxy {
     router: Router,
     /// The time of the router's next scheduled tick.
     ticks_at: u64,
+    pipelines: Pipelines,
+    /// The time of the pipelines' next scheduled step.
+    pipelines_at: u64,
     /// The relay of each connected application, and the time of its next scheduled step.
     relays: BTreeMap<usize, (Relay, u64)>,
     sockets: BTreeMap<usize, Socket>,
@@ -93,6 +97,8 @@ enum Owner {
     Router(clerk::ConnectionId),
     /// An application's relay, and the id of its link.
     Relay(usize, u64),
+    /// The id of a shared pipeline's link.
+    Pipeline(u64),
     Transport(ConnectionId),
 }
 
@@ -100,6 +106,7 @@ enum Owner {
 pub(crate) enum ProxyEvent {
     Tick,
     Advance(usize),
+    AdvancePipelines,
     /// A timed client sends its next request.
     TimedRequest(usize),
     /// A retrying client takes its next step.
@@ -125,10 +132,13 @@ impl World {
         self.add_proxy_with(Settings { request_timeout, ..Settings::new(ClerkOptions::new(given)) });
     }
 
-    fn add_proxy_with(&mut self, settings: Settings) {
+    /// Like [`World::add_proxy`], with all settings.
+    pub fn add_proxy_with(&mut self, settings: Settings) {
         let Settings { clerk, request_timeout, .. } = settings.clone();
         trace!(self, "the proxy gets the servers {:?}, and the timeout {request_timeout:?}", clerk.servers);
         self.proxy = Some(Proxy {
+            pipelines: Pipelines::new(settings.pipelines),
+            pipelines_at: 0,
             settings,
             needs_login: false,
             is_calm: false,
@@ -209,6 +219,7 @@ impl World {
         let now = Duration::from_micros(self.now);
         if let Some((relay, _)) = self.proxy().relays.get_mut(&application) {
             relay.on_input_ended(now);
+            self.stop_sharing(application);
             self.schedule(0, Event::Proxy(ProxyEvent::Advance(application)));
         }
     }
@@ -244,6 +255,7 @@ impl World {
             ProxyEvent::Visitor(id, step) => self.step_visitor(id, step),
             ProxyEvent::OtherHost => self.step_other_host(),
             ProxyEvent::Restart(event) => self.on_restart_event(event),
+            ProxyEvent::AdvancePipelines => self.advance_pipelines(),
             ProxyEvent::Fault => self.inject_address_fault(),
             ProxyEvent::Advance(application) => self.advance_relay(application),
             ProxyEvent::Replies(id, bytes) if self.connections.transports.contains(id) => {
@@ -268,8 +280,10 @@ impl World {
                     self.step_router(Input::Reply(own, reply));
                 }
             }
+            (Owner::Pipeline(link), bytes) => self.on_pipeline_bytes(link, bytes),
             (Owner::Relay(application, link), bytes) => {
                 trace!(self, "the relay of a{application} gets {bytes:?} from connection {id}");
+                self.stop_sharing(application);
                 let Proxy { relays, router, .. } = self.proxy();
                 let (relay, _) = relays.get_mut(&application).expect("a link has a relay");
                 match bytes {
@@ -319,6 +333,7 @@ impl World {
 
     /// Schedules the router's next tick, and the relays that it has woken.
     fn schedule_proxy(&mut self) {
+        self.schedule_pipelines();
         let now = self.now;
         let Proxy { router, ticks_at, relays, .. } = self.proxy();
         let woken = match router.take_woken() {
@@ -334,8 +349,11 @@ impl World {
     }
 
     fn advance_relay(&mut self, application: usize) {
+        if self.serve_shared_read(application) {
+            return;
+        }
         let (now_us, now) = (self.now, Duration::from_micros(self.now));
-        let Proxy { router, relays, sockets, wires, phase, .. } = self.proxy();
+        let Proxy { router, relays, sockets, pipelines, phase, .. } = self.proxy();
         let Some((relay, wakes_at)) = relays.get_mut(&application) else { return };
         let retried = router.counts().retried_writes;
         let socket = sockets.entry(application).or_default();
@@ -349,29 +367,21 @@ impl World {
             (Owner::Relay(application, end.id), end.server.address.clone(), end.to_server.split())
         };
         let links: Vec<_> = if is_done { Vec::new() } else { relay.ends().1.each().map(take).collect() };
-        let is_own = |owner: &Owner| matches!(owner, Owner::Relay(own, _) if *own == application);
-        let old: Vec<Owner> = wires.values().map(|wire| wire.owner).filter(is_own).collect();
         let wake_at = earlier(
             relay.wake_at(now, router).into_iter().chain(drains_at).chain(ready_at).min(),
             wakes_at,
             now_us,
         );
+        let seat = *socket.seat.get_or_insert_with(|| pipelines.add_client());
         if is_done {
             relay.end(now, router);
+            pipelines.remove_client(seat);
             relays.remove(&application);
             sockets.remove(&application);
+        } else if *phase == Phase::Serving {
+            pipelines.admit(seat, relay, now, router);
         }
-        for owner in old.iter().filter(|old| links.iter().all(|(owner, ..)| owner != *old)) {
-            self.leave_wire(*owner);
-        }
-        for (owner, address, requests) in links {
-            if !old.contains(&owner) {
-                self.open_wire(&address, owner);
-            }
-            if !requests.is_empty() {
-                self.send_on_wire(owner, requests);
-            }
-        }
+        self.follow_links(|owner| matches!(owner, Owner::Relay(own, _) if *own == application), links);
         self.counts.add("retries of the proxy", retried);
         if let Some(at) = wake_at {
             self.queue.push(at, Event::Proxy(ProxyEvent::Advance(application)));

@@ -28,7 +28,8 @@ impl World {
         let needs_login = options.password.is_some() && self.rng.chance(0.75);
         trace!(self, "the proxy has the password {:?}; clients need one: {needs_login}", options.password);
         let request_timeout = self.rng.chance(0.75).then_some(Settings::REQUEST_TIMEOUT);
-        self.add_proxy_with(Settings { request_timeout, ..Settings::new(options) });
+        let pipelines = self.draw_pipeline_limits();
+        self.add_proxy_with(Settings { request_timeout, pipelines, ..Settings::new(options) });
         self.proxy().needs_login = needs_login;
         self.proxy().is_calm = is_calm;
         if !is_calm && self.rng.chance(0.7) {
@@ -46,6 +47,7 @@ impl World {
             };
             self.add_retrying_client(library);
         }
+        self.add_readers();
         for kind in [Kind::Bystander, Kind::ImpatientWorker, Kind::Misbehaving] {
             if is_calm || self.rng.chance(0.5) {
                 self.schedule(2 * SECOND, Event::Proxy(ProxyEvent::Arrival(kind)));

@@ -3,7 +3,7 @@
 use std::{mem, time::Duration};
 
 use bytes::{Buf, BytesMut};
-use pontoon_proxy::{Relay, Router};
+use pontoon_proxy::{Relay, Router, Seat};
 use pontoon_resp::encode_request;
 
 use crate::{command::words, world::connections::PASSWORD};
@@ -19,6 +19,8 @@ pub(super) struct Socket {
     pub(super) is_shut_down: bool,
     /// Whether the client has stopped reading, and the kernel's buffers are full.
     pub(super) is_stalled: bool,
+    /// Set once the relay has advanced.
+    pub(super) seat: Option<Seat>,
     /// Number of bytes at the start of the relay's output that stand for earlier replies.
     filler_bytes: usize,
     /// Whether the first reply is for the client's library, which has sent `AUTH`.
@@ -42,14 +44,21 @@ impl Socket {
         self.is_stalled = true;
     }
 
-    /// Advances a relay with the bytes that the driver would have read for it.
-    pub(super) fn advance(&mut self, relay: &mut Relay, now: Duration, router: &mut Router) {
-        if self.is_readable(relay) {
-            match self.input.len().min(READ_BYTES) {
-                0 => relay.on_input_ended(now),
-                bytes => relay.buffers().from_client.unsplit(self.input.split_to(bytes)),
-            }
+    /// Gives a relay the bytes that the driver would have read. Returns whether the input ends now.
+    pub(super) fn read(&mut self, relay: &mut Relay, now: Duration) -> bool {
+        if !self.is_readable(relay) {
+            return false;
         }
+        let bytes = self.input.len().min(READ_BYTES);
+        match bytes {
+            0 => relay.on_input_ended(now),
+            _ => relay.buffers().from_client.unsplit(self.input.split_to(bytes)),
+        }
+        bytes == 0
+    }
+
+    /// Advances a relay, without the replies that the driver would have left unread.
+    pub(super) fn advance(&mut self, relay: &mut Relay, now: Duration, router: &mut Router) {
         let mut unread = Vec::new();
         if self.is_stalled && !relay.takes_replies() {
             unread.extend(relay.ends().1.each().map(|end| (end.id, mem::take(end.from_server))));

@@ -213,8 +213,11 @@ impl World {
     /// Whether a link's relay takes replies now. If not, its transport is polled again soon.
     fn relay_reads(&mut self, link: ConnectionId, id: ConnectionId) -> bool {
         let proxy = self.proxy();
-        let Some(Wire { owner: Owner::Relay(client, _), .. }) = proxy.wires.get(&link) else { return false };
-        let reads = proxy.relays[client].0.takes_replies();
+        let reads = match proxy.wires.get(&link).map(|wire| wire.owner) {
+            Some(Owner::Relay(client, _)) => proxy.relays[&client].0.takes_replies(),
+            Some(Owner::Pipeline(_)) => true,
+            _ => return false,
+        };
         if let Some(transport) = self.connections.transports.open.get_mut(&id)
             && !reads
             && transport.polls_at <= self.now

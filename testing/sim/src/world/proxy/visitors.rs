@@ -4,6 +4,7 @@ mod bystanders;
 mod cache_users;
 mod impatient_workers;
 mod misbehaving;
+mod readers;
 
 use std::collections::BTreeMap;
 
@@ -17,6 +18,7 @@ use self::{
     cache_users::{CacheUser, Counters},
     impatient_workers::ImpatientWorker,
     misbehaving::Misbehaving,
+    readers::Reader,
 };
 use super::{Event, Proxy, ProxyEvent, World, random_runs::ISOLATION, sockets::Socket};
 use crate::{
@@ -45,11 +47,12 @@ pub(crate) enum Kind {
     CacheUser,
     ImpatientWorker,
     Misbehaving,
+    Reader,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A cache user sends its next pipeline.
+    /// A cache user or a reader sends its next pipeline.
     Send,
     StopReading,
     HalfClose,
@@ -64,6 +67,7 @@ enum Visitor {
     CacheUser(CacheUser),
     ImpatientWorker(ImpatientWorker),
     Misbehaving(Misbehaving),
+    Reader(Reader),
 }
 
 impl Visitors {
@@ -80,13 +84,18 @@ impl World {
         let pause_us = self.rng.below(if let Kind::ImpatientWorker = kind { 200 * MS } else { 600 * MS });
         self.schedule(pause_us, Event::Proxy(ProxyEvent::Arrival(kind)));
         let id = FIRST + self.proxy().visitors.arrivals;
-        if self.awaits_next_proxy(id) || self.proxy().visitors.connected.len() >= CONNECTED_MAX {
+        // Readers are counted separately, because they stay longer and would crowd out the others.
+        let competes = |other: &&Visitor| matches!(other, Visitor::Reader(_)) == matches!(kind, Kind::Reader);
+        if self.awaits_next_proxy(id)
+            || self.proxy().visitors.connected.values().filter(competes).count() >= CONNECTED_MAX
+        {
             return;
         }
         let visitor = match kind {
             Kind::Bystander => Visitor::Bystander(self.connect_bystander(id)),
             Kind::CacheUser => Visitor::CacheUser(self.connect_cache_user(id)),
             Kind::ImpatientWorker => Visitor::ImpatientWorker(self.connect_impatient_worker(id)),
+            Kind::Reader => Visitor::Reader(self.connect_reader(id)),
             Kind::Misbehaving => Visitor::Misbehaving(self.connect_misbehaving(id)),
         };
         trace!(self, "a{id} arrives: {visitor:?}");
@@ -100,6 +109,7 @@ impl World {
         let stays = self.applications.are_stopped && !self.is_calm();
         match (self.proxy().visitors.connected.get_mut(&id), step) {
             (None, _) => return,
+            (Some(Visitor::Reader(_)), Step::Send) => return self.send_as_reader(id),
             (_, Step::Send) => return self.send_as_cache_user(id),
             (_, Step::StopReading) => return self.stop_reading(id),
             (Some(visitor), Step::Deadline) => {
@@ -130,12 +140,14 @@ impl World {
                 Visitor::Bystander(own) => self.on_bystander_reply(id, own, &reply),
                 Visitor::CacheUser(own) => self.on_cache_user_reply(id, own, &reply),
                 Visitor::ImpatientWorker(own) => self.on_impatient_reply(id, own, &reply),
+                Visitor::Reader(own) => self.on_reader_reply(id, own, &reply),
                 Visitor::Misbehaving(own) => own.on_reply(id, &reply),
             }?;
         }
         match visitor {
             _ if !is_closed => drop(self.proxy().visitors.connected.insert(id, visitor)),
             Visitor::Bystander(own) if !own.is_served() => self.check_proxy_close(id)?,
+            Visitor::Reader(own) if !own.is_served() => self.check_proxy_close(id)?,
             Visitor::CacheUser(own) if !own.is_served() => self.check_proxy_close(id)?,
             _ => {}
         }

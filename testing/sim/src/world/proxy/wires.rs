@@ -19,6 +19,26 @@ impl World {
         self.proxy().wires.iter().find(|(_, wire)| wire.owner == owner).map(|(id, _)| *id)
     }
 
+    /// Opens and closes wires to match a machine's links, and sends each link's requests.
+    pub(super) fn follow_links(
+        &mut self,
+        is_own: impl Fn(&Owner) -> bool,
+        links: Vec<(Owner, String, BytesMut)>,
+    ) {
+        let old: Vec<Owner> = self.proxy().wires.values().map(|wire| wire.owner).filter(is_own).collect();
+        for owner in old.iter().filter(|old| links.iter().all(|(owner, ..)| owner != *old)) {
+            self.leave_wire(*owner);
+        }
+        for (owner, address, requests) in links {
+            if !old.contains(&owner) {
+                self.open_wire(&address, owner);
+            }
+            if !requests.is_empty() {
+                self.send_on_wire(owner, requests);
+            }
+        }
+    }
+
     /// Returns whether the connection is accepted.
     pub(super) fn open_wire(&mut self, address: &str, owner: Owner) -> bool {
         let listener = self.listener(address);
@@ -30,7 +50,7 @@ impl World {
         self.proxy()
             .wires
             .insert(id, Wire { owner, address: address.to_string(), listener, arrivals: [0; 2] });
-        if let (Owner::Relay(..), Listener::Member(_)) = (owner, listener) {
+        if let (Owner::Relay(..) | Owner::Pipeline(_), Listener::Member(_)) = (owner, listener) {
             self.open_stream(id, address, listener);
         }
         if listener == Listener::Full {

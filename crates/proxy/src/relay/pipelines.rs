@@ -1,0 +1,222 @@
+//! Auto-pipelining: under load, the short reads of many clients share one link.
+//!
+//! A server handles a pipeline several times more cheaply than the same reads on separate streams.
+//! Reads have no effect, so whenever anything unusual happens, a read is simply **handed back**,
+//! and its client's own relay sends it again.
+
+mod pipeline;
+mod seats;
+
+use std::{mem, time::Duration};
+
+pub use self::seats::Seat;
+use self::{
+    pipeline::Pipeline,
+    seats::{Outcome, Pass, Read, Seats, State},
+};
+use super::{
+    Env, LinkEnd, Relay,
+    sharing::{SHARED_BYTES_MAX, shareable_read},
+};
+use crate::{RelayId, Router, router::RouteId, timing::TICK};
+
+/// The thresholds of auto-pipelining. None affects correctness, so the simulator varies them.
+#[derive(Debug, Clone, Copy)]
+pub struct PipelineLimits {
+    /// A pipeline opens once this many relays are waiting for reads at the same time. It closes
+    /// after a `pause` in which it never carried a quarter as many.
+    pub crowd: usize,
+    /// How long a closed pipeline, or a client that didn't suit one, waits before it tries again.
+    pub pause: Duration,
+    /// How often a client reads through its own link, which keeps it current in `CLIENT LIST`.
+    pub proof_ttl: Duration,
+    /// Maximum number of pipelines. Zero turns auto-pipelining off.
+    pub pipelines_max: usize,
+}
+
+/// The state machine for all shared pipelines, and for each client's use of them.
+///
+/// Call [`admit`](Self::admit) after each step of a relay. Once a client is admitted, its relay
+/// must not advance. Call [`serve`](Self::serve) instead, whenever the client has new input or is
+/// [woken](Self::take_woken), and [`release`](Self::release) it for any other event.
+///
+/// The pipelines must [`advance`](Self::advance) when they are [needed](Self::is_needed), after an
+/// event on their [`links`](Self::links), and at [`wake_at`](Self::wake_at).
+#[derive(Debug)]
+pub struct Pipelines {
+    limits: PipelineLimits,
+    all: Vec<Pipeline>,
+    seats: Seats,
+    next_id: RelayId,
+    is_needed: bool,
+}
+
+/// A client's current use of a pipeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sharing {
+    /// The client's own relay is in charge.
+    Off,
+    /// The client's next read may be shared. Its output may hold the reply to the previous one.
+    Idle,
+    /// A read is in flight. The relay's events can wait, because the read ends within a second.
+    Waiting,
+}
+
+impl Default for PipelineLimits {
+    fn default() -> PipelineLimits {
+        let second = Duration::from_secs(1);
+        PipelineLimits { crowd: 32, pause: second, proof_ttl: second, pipelines_max: 16 }
+    }
+}
+
+impl Pipelines {
+    /// Creates the machine, without any pipelines or clients.
+    pub fn new(limits: PipelineLimits) -> Pipelines {
+        // The links' ids are far above those of the clients.
+        let next_id = RelayId(1 << 50);
+        Pipelines { limits, all: Vec::new(), seats: Seats::default(), next_id, is_needed: false }
+    }
+
+    /// Registers a new client.
+    pub fn add_client(&mut self) -> Seat {
+        self.seats.add()
+    }
+
+    /// Forgets a client and its shared read, if any. Another client may then get the same seat.
+    pub fn remove_client(&mut self, seat: Seat) {
+        self.seats.remove(seat);
+    }
+
+    /// Returns whether the client's next reads use a pipeline. Opens one if there is a crowd.
+    pub fn admit(&mut self, seat: Seat, relay: &Relay, now: Duration, router: &mut Router) -> bool {
+        let earlier =
+            self.seats.set(seat, if relay.awaits_lone_read() { State::OwnRead } else { State::Own });
+        assert!(matches!(earlier, State::Own | State::OwnRead), "an admitted client's relay has advanced");
+        let may_open =
+            self.seats.own_reads() >= self.limits.crowd && self.all.len() < self.limits.pipelines_max;
+        if !may_open && self.all.is_empty() {
+            return false;
+        }
+        let until = relay.client.proved_at.map_or(Duration::ZERO, |at| at + self.limits.proof_ttl);
+        if until <= now || self.seats.is_paused(seat, now) {
+            return false;
+        }
+        let Some(route) = relay.shareable_route(now, router) else { return false };
+        let identity = relay.client.context.identity();
+        match self.all.iter().find(|pipeline| pipeline.suits(&identity, route)) {
+            Some(pipeline) if pipeline.is_ready() => {
+                let pass = Pass { pipeline: pipeline.id(), until, read_at: relay.client.intake.received_at };
+                self.seats.set(seat, State::Idle(pass));
+                return true;
+            }
+            None if may_open => self.open(relay, route, &mut Env { now, router }),
+            _ => {}
+        }
+        false
+    }
+
+    /// Sends the read in an admitted client's input, or appends the reply to its output. Releases
+    /// the client if it needs its own relay.
+    pub fn serve(&mut self, seat: Seat, relay: &mut Relay, now: Duration, router: &Router) -> Sharing {
+        let buffers = relay.buffers();
+        match self.seats.state(seat) {
+            State::Own | State::OwnRead => return Sharing::Off,
+            State::Idle(_) if buffers.from_client.is_empty() => return Sharing::Idle,
+            &State::Idle(pass) => {
+                if now < pass.until
+                    && let Some(pipeline) =
+                        self.all.iter_mut().find(|it| it.id() == pass.pipeline && it.is_ready())
+                    && let Some(words) = shareable_read(&buffers.from_client)
+                {
+                    let number = pipeline.send(seat, &words, now, router);
+                    let request = mem::take(&mut buffers.from_client);
+                    let read = Read { number, request, outcome: None };
+                    self.seats.set(seat, State::Shared(Pass { read_at: now, ..pass }, read));
+                    self.is_needed = true;
+                    return Sharing::Waiting;
+                }
+            }
+            State::Shared(pass, read) => match (&read.outcome, buffers.from_client.is_empty()) {
+                (None, true) => return Sharing::Waiting,
+                (Some(Outcome::Reply(reply)), true) if reply.len() < SHARED_BYTES_MAX => {
+                    buffers.to_client.extend_from_slice(reply);
+                    let idle = State::Idle(*pass);
+                    self.seats.set(seat, idle);
+                    return Sharing::Idle;
+                }
+                _ => self.seats.pause(seat, now + self.limits.pause),
+            },
+        }
+        self.release(seat, relay);
+        Sharing::Off
+    }
+
+    /// Puts the client's own relay in charge, and hands it any unanswered read.
+    pub fn release(&mut self, seat: Seat, relay: &mut Relay) {
+        let (pass, read) = match self.seats.set(seat, State::Own) {
+            State::Own | State::OwnRead => return,
+            State::Idle(pass) => (pass, None),
+            State::Shared(pass, read) => (pass, Some(read)),
+        };
+        let client = &mut relay.client;
+        // A drain must not take the client as idle.
+        client.intake.received_at = pass.read_at;
+        match read {
+            Some(Read { outcome: Some(Outcome::Reply(reply)), .. }) => {
+                client.buffers.to_client.extend_from_slice(&reply);
+            }
+            Some(Read { mut request, .. }) => {
+                request.extend_from_slice(&client.buffers.from_client);
+                client.buffers.from_client = request;
+                client.intake.held_since = Some(pass.read_at);
+            }
+            None => {}
+        }
+    }
+
+    /// Processes the servers' bytes and the time limits.
+    pub fn advance(&mut self, now: Duration, router: &mut Router) {
+        self.is_needed = false;
+        for pipeline in &mut self.all {
+            pipeline.advance(&mut self.seats, &self.limits, &mut Env { now, router });
+        }
+        self.all.retain(|pipeline| pipeline.closed_at().is_none_or(|at| now < at + self.limits.pause));
+    }
+
+    /// Whether a client has given the pipelines work since they last advanced.
+    pub fn is_needed(&self) -> bool {
+        self.is_needed
+    }
+
+    /// Returns the latest time for the next [`advance`](Self::advance), if there is any pipeline.
+    pub fn wake_at(&self, now: Duration) -> Option<Duration> {
+        (!self.all.is_empty()).then_some(now + TICK)
+    }
+
+    /// Takes the clients whose reads have ended.
+    pub fn take_woken(&mut self) -> impl Iterator<Item = Seat> {
+        self.seats.take_woken()
+    }
+
+    /// Iterates over the server connections. The driver must close any other.
+    pub fn links(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
+        self.all.iter_mut().filter_map(Pipeline::end)
+    }
+
+    /// Reports that link `id` was lost or couldn't be opened.
+    pub fn on_link_lost(&mut self, id: u64, now: Duration) {
+        if let Some(pipeline) = self.all.iter_mut().find(|pipeline| pipeline.has_link(id)) {
+            pipeline.close(&mut self.seats, now);
+        }
+    }
+
+    fn open(&mut self, relay: &Relay, route: RouteId, env: &mut Env) {
+        let (context, logins) = (&relay.client.context, &env.router.logins);
+        // A client stays logged in after its password has been removed, but a new link would fail.
+        if context.login_digest().map_or(!logins.are_required, |login| logins.contains(login)) {
+            self.all.push(Pipeline::open(self.next_id, context.identity(), route, env));
+            self.next_id.0 += 1;
+            self.is_needed = true;
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! One shared link, and the reads in flight on it.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use pontoon_connection::protocol::{Envelope, Notice, PROXY, Position, UNORDERED_REPLY_BYTES_MAX};
+use pontoon_resp::cluster::ShardId;
+
+use super::{
+    PipelineLimits,
+    seats::{Outcome, Seat, Seats},
+};
+use crate::{
+    RelayId, Router, local_reads,
+    relay::{
+        Env,
+        context::{Context, Identity},
+        link::{Link, LinkEnd, Received},
+        merge::is_error,
+        sharing::allows_sharing,
+    },
+    router::RouteId,
+    timing::DOUBT_AFTER,
+};
+
+/// Carries the reads of the clients that have the same identity and route. It never reconnects.
+///
+/// Invariants:
+///
+/// - `reads[i]` is read number `first + i`, or `None` if that has ended. The front is never `None`.
+/// - `reads` is empty unless the link is ready.
+#[derive(Debug)]
+pub(super) struct Pipeline {
+    identity: Identity,
+    route: RouteId,
+    context: Context,
+    link: Link,
+    phase: Phase,
+    first: u64,
+    reads: VecDeque<Option<InFlight>>,
+    /// The number of the read to which the next reply belongs.
+    expected: u64,
+    /// The highest number that the server has answered.
+    newest_answered: u64,
+    crowded_at: Duration,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Phase {
+    Opening {
+        since: Duration,
+    },
+    /// A read is handed back after this `timeout`.
+    Open {
+        timeout: Duration,
+    },
+    Closed {
+        since: Duration,
+    },
+}
+
+#[derive(Debug)]
+struct InFlight {
+    seat: Seat,
+    sent_at: Duration,
+    /// The proxy's position when the read was sent, if the read is linearizable.
+    confirms: Option<local_reads::Position>,
+}
+
+impl Pipeline {
+    pub(super) fn open(id: RelayId, identity: Identity, route: RouteId, env: &mut Env) -> Pipeline {
+        let context = Context::with_identity(id, identity.clone());
+        let mut link = Link::new(ShardId::default());
+        let phase = if link.open(route, &context, env) {
+            context.requests(Position::PRESENT).for_each(|words| link.restore(&words));
+            Phase::Opening { since: env.now }
+        } else {
+            Phase::Closed { since: env.now }
+        };
+        Pipeline {
+            identity,
+            route,
+            context,
+            link,
+            phase,
+            first: 0,
+            reads: VecDeque::new(),
+            expected: 0,
+            newest_answered: 0,
+            crowded_at: env.now,
+        }
+    }
+
+    pub(super) fn id(&self) -> RelayId {
+        self.context.relay
+    }
+
+    pub(super) fn suits(&self, identity: &Identity, route: RouteId) -> bool {
+        self.route == route && self.identity == *identity
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        self.link.state.is_ready()
+    }
+
+    pub(super) fn closed_at(&self) -> Option<Duration> {
+        if let Phase::Closed { since } = self.phase { Some(since) } else { None }
+    }
+
+    pub(super) fn has_link(&self, id: u64) -> bool {
+        self.link.has_id(id)
+    }
+
+    pub(super) fn end(&mut self) -> Option<LinkEnd<'_>> {
+        self.link.end(false)
+    }
+
+    /// Sends a read, and returns its number.
+    pub(super) fn send(&mut self, seat: Seat, words: &[Bytes], now: Duration, router: &Router) -> u64 {
+        let local_reads = &router.shard(ShardId::default()).local_reads;
+        let is_local = local_reads.is_enabled(self.context.database)
+            && self.link.member().is_some_and(|server| local_reads.allows(server));
+        Envelope { is_local, ..Envelope::default() }.encode(words, &mut self.link.to_server);
+        let number = self.first + self.reads.len() as u64;
+        let confirms = (!is_local).then(|| local_reads.position());
+        self.reads.push_back(Some(InFlight { seat, sent_at: now, confirms }));
+        number
+    }
+
+    pub(super) fn advance(&mut self, seats: &mut Seats, limits: &PipelineLimits, env: &mut Env) {
+        if self.reads.len() >= limits.crowd.div_ceil(4) {
+            self.crowded_at = env.now;
+        }
+        while let Some(received) = self.link.receive(env) {
+            self.on_frame(received, seats, env);
+        }
+        self.hand_back_late_reads(seats, env.now);
+        if self.link.must_close(&self.context, env)
+            || !allows_sharing(self.route, env.now, env.router)
+            || self.crowded_at + limits.pause <= env.now
+            // Only version 0.1.0 sends a reply of this size.
+            || self.link.from_server.len() > 2 * UNORDERED_REPLY_BYTES_MAX
+        {
+            self.close(seats, env.now);
+        }
+    }
+
+    /// Drops the link, and hands back all reads.
+    pub(super) fn close(&mut self, seats: &mut Seats, now: Duration) {
+        self.link.close(now);
+        self.phase = Phase::Closed { since: self.closed_at().unwrap_or(now) };
+        while !self.reads.is_empty() {
+            self.finish(self.first, Outcome::HandedBack, seats);
+        }
+    }
+
+    fn on_frame(&mut self, received: Received, seats: &mut Seats, env: &mut Env) {
+        match received {
+            Received::Accepted => {}
+            Received::Restored => self.on_restored(env),
+            // An error may concern only the shared link, so no client gets one from here.
+            Received::Reply(frame) if is_error(&frame) => self.on_answer(Outcome::HandedBack, seats, env),
+            Received::Notice(Notice::Refused(..) | Notice::Unknown(_)) if self.is_ready() => {
+                self.on_answer(Outcome::HandedBack, seats, env);
+            }
+            Received::Reply(frame) if frame[0] != b'>' => self.on_answer(Outcome::Reply(frame), seats, env),
+            Received::Notice(Notice::Seek(offset)) => {
+                self.expected = self.expected.wrapping_add_signed(offset)
+            }
+            Received::Unrestorable => {
+                if let Some(login) = self.context.login_digest() {
+                    env.router.logins.remove(login);
+                }
+                self.close(seats, env.now);
+            }
+            Received::Reply(_) | Received::Notice(_) | Received::Broken => self.close(seats, env.now),
+        }
+    }
+
+    fn on_restored(&mut self, env: &Env) {
+        let Phase::Opening { since } = self.phase else { unreachable!("a link is restored only once") };
+        // Until then, a client's own relay would only wait too.
+        let mut timeout = env.router.slow_after;
+        match self.link.member() {
+            Some(_) => self.link.restore(&[PROXY.into(), "UNORDERED".into()]),
+            // Version 0.1.0 answers in order, so a slow read holds up the rest.
+            None => timeout = timeout.min(env.now - since + DOUBT_AFTER),
+        }
+        self.phase = Phase::Open { timeout };
+    }
+
+    fn on_answer(&mut self, outcome: Outcome, seats: &mut Seats, env: &mut Env) {
+        let number = self.expected;
+        if number >= self.first + self.reads.len() as u64 {
+            return self.close(seats, env.now);
+        }
+        self.expected += 1;
+        self.newest_answered = self.newest_answered.max(number);
+        let is_reply = matches!(outcome, Outcome::Reply(_));
+        let Some(read) = self.finish(number, outcome, seats) else { return };
+        if is_reply {
+            env.router.counts.pipelined_reads += 1;
+            self.link.state.stream().expect("a reply has a link").replies.increment();
+            if let Some(position) = read.confirms {
+                env.router.shard_mut(ShardId::default()).local_reads.on_linearizable_read(position);
+            }
+        }
+    }
+
+    /// If no other read has overtaken a late one, the whole link is late, and is closed.
+    fn hand_back_late_reads(&mut self, seats: &mut Seats, now: Duration) {
+        while let Phase::Open { timeout } = self.phase
+            && let Some(Some(oldest)) = self.reads.front()
+            && oldest.sent_at + timeout <= now
+        {
+            if self.first < self.newest_answered {
+                self.finish(self.first, Outcome::HandedBack, seats);
+            } else {
+                self.close(seats, now);
+            }
+        }
+    }
+
+    /// Ends a read. Returns `None` if it has already ended.
+    fn finish(&mut self, number: u64, outcome: Outcome, seats: &mut Seats) -> Option<InFlight> {
+        let read = self.reads[number.checked_sub(self.first)? as usize].take()?;
+        seats.finish(read.seat, self.id(), number, outcome);
+        while let Some(None) = self.reads.front() {
+            self.reads.pop_front();
+            self.first += 1;
+        }
+        Some(read)
+    }
+}
