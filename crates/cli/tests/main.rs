@@ -40,6 +40,7 @@ mod pins;
 mod previous_release;
 mod proxy;
 mod proxy_deployments;
+mod proxy_memory;
 mod proxy_restarts;
 mod proxy_shards;
 mod proxy_state;

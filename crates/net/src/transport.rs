@@ -113,13 +113,24 @@ impl Stream {
         self.streams.lock().poll_read(self.id, context.waker(), take)
     }
 
-    /// Appends all received input to `buffer`. Nothing is copied if `buffer` is empty.
+    /// Appends all received input to `buffer`, or none of it unless its length `fits`. Nothing is
+    /// copied if `buffer` is empty.
     ///
     /// # Errors
     ///
     /// Fails if the stream or its connection is closed.
-    pub fn poll_read_all(&self, context: &Context<'_>, buffer: &mut BytesMut) -> Poll<io::Result<()>> {
+    pub fn poll_read_all(
+        &self,
+        context: &Context<'_>,
+        buffer: &mut BytesMut,
+        fits: impl FnOnce(usize) -> bool,
+    ) -> Poll<io::Result<()>> {
+        let mut is_refused = false;
         let take = |inbox: &mut BytesMut| {
+            if !inbox.is_empty() && !fits(inbox.len()) {
+                is_refused = true;
+                return;
+            }
             match buffer.is_empty() {
                 true => mem::swap(buffer, inbox),
                 false => buffer.extend_from_slice(inbox),
@@ -127,7 +138,7 @@ impl Stream {
             inbox.clear();
         };
         match ready!(self.poll_take(context, take))? {
-            0 => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
+            0 if !is_refused => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
             _ => Poll::Ready(Ok(())),
         }
     }

@@ -249,6 +249,8 @@ impl Proxy {
         spawn_local(self.clone().log_problems());
         spawn_local(credentials::watch(self.clone()));
         spawn_local(pipelines::run(self.clone()));
+        let proxy = self.clone();
+        spawn_local(async move { proxy.memory.review().await });
         loop {
             let wake_at = self.router.borrow().wake_at();
             let inputs = tokio::select! {

@@ -237,15 +237,22 @@ impl Relay {
         intake.count == reorder.next
             && buffers.from_client.is_empty()
             && self.takes_replies()
-            && !self.listens()
+            && !self.client.context.listens()
     }
 
     /// Whether the driver should read from the client.
     pub fn takes_requests(&self) -> bool {
-        let Client { lifecycle, buffers, .. } = &self.client;
-        // Many clients send a whole pipeline before they read the first reply.
+        let Client { lifecycle, buffers, is_paused, .. } = &self.client;
+        // Many clients send a whole pipeline before they read the first reply. Without unread
+        // output, though, a pause ends by itself.
         let has_room = || {
-            self.is_authenticated() && !lifecycle.is_closing() && (self.has_room() || !self.takes_replies())
+            self.is_authenticated()
+                && !lifecycle.is_closing()
+                && if *is_paused {
+                    !buffers.to_client.is_empty()
+                } else {
+                    self.has_room() || !self.takes_replies()
+                }
         };
         // A pop would lose its element if the client's EOF stayed hidden behind a pipeline.
         let read_ahead = if self.awaits_pop() { REQUEST_BYTES_MAX } else { READ_AHEAD_BYTES };
@@ -262,9 +269,19 @@ impl Relay {
         self.client.bytes() + self.lanes.iter().map(Lane::bytes).sum::<usize>()
     }
 
-    /// Whether the client gets messages that it hasn't asked for one by one.
-    pub(crate) fn listens(&self) -> bool {
-        self.client.context.listens()
+    /// Stops or resumes taking replies, depending on the proxy's memory. As with a slow client, the
+    /// pause doesn't count against any request or server. Advance the relay after it resumes.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.client.is_paused = is_paused;
+    }
+
+    pub(crate) fn is_subscriber(&self) -> bool {
+        self.client.context.is_subscriber()
+    }
+
+    /// Whether the relay is waiting for the rest of a reply or message.
+    pub(crate) fn has_partial_reply(&self) -> bool {
+        self.lanes.iter().any(|lane| !lane.is_paused && !lane.link.from_server.is_empty())
     }
 
     /// The bytes of unparsed requests, of requests on their way to servers, and of replies.

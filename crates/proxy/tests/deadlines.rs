@@ -113,3 +113,15 @@ fn without_a_timeout_requests_wait_for_a_majority() {
     assert_eq!(lines, ["1 -> b"]);
     assert_eq!(script.reply(1, "+OK"), [format!("b < AGAIN {} WRITE 1 1 1 INCR n", 100_000 + ms)]);
 }
+
+#[test]
+fn a_pause_for_memory_is_not_blamed_on_the_server() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "INCR n");
+    script.parts(1).0.set_paused(true);
+    assert!(script.pass(20_000).is_empty());
+    script.parts(1).0.set_paused(false);
+    assert!(script.pass(1_000).is_empty());
+    assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
+}

@@ -15,6 +15,7 @@ use std::{
 use bytes::{Buf, BytesMut};
 use pontoon_clerk::transport::{Reader, Writer};
 use pontoon_net::{
+    memory::SHARE_BYTES_MIN,
     task::{Interrupt, if_ready},
     unauthenticated::Unauthenticated,
 };
@@ -25,7 +26,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use super::{Proxy, handshake::Incoming, links::LinkStreams, memory::Reception, pipelines::Seated};
+use super::{Proxy, handshake::Incoming, links::LinkStreams, pipelines::Seated};
 use crate::{Buffers, Drain, Relay, RelayId, relay::REQUEST_BYTES_MAX};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
@@ -89,7 +90,7 @@ async fn run(proxy: &Rc<Proxy>, id: RelayId, entry: &RefCell<Option<Unauthentica
         proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
             bytes = own.relay.bytes(),
-            "memory limit reached, closing the largest client: raise --memory-bytes, or read replies sooner"
+            "memory limit reached, closing a large or stalled client: raise --memory-bytes, or read replies sooner"
         );
     }
     drop(own);
@@ -108,10 +109,11 @@ async fn relay_bytes(
     writer: &mut Writer,
 ) -> bool {
     let waker = Waker::from(interrupt.clone());
-    let (share, mut streams, mut is_gone) =
+    let (mut share, mut streams, mut is_gone) =
         (proxy.memory.share(waker.clone()), LinkStreams::default(), false);
     let (mut timer, mut timer_at) = (pin!(sleep_until(proxy.start)), None);
     let (mut needs_flush, seated) = (false, Seated::new(proxy).await);
+    let mut progress = 0;
     loop {
         pontoon_os::prefetch(relay);
         if interrupt.take() {
@@ -128,6 +130,8 @@ async fn relay_bytes(
         if !relay.buffers().to_client.is_empty()
             && !is_gone
             && relay.is_settled()
+            // Larger output is written below, where the pool learns of the client's progress.
+            && relay.buffers().to_client.len() <= SHARE_BYTES_MIN
             && let Some(written) =
                 if_ready(write(writer, &mut relay.buffers().to_client, &mut needs_flush)).await
         {
@@ -159,8 +163,8 @@ async fn relay_bytes(
                 waker.wake_by_ref();
             }
         }
-        let (takes_requests, reception) = (relay.takes_requests(), share.may_receive(relay));
-        let takes_replies = relay.takes_replies() && reception == Reception::Open;
+        share.pace(relay, progress);
+        let (takes_requests, takes_replies) = (relay.takes_requests(), relay.takes_replies());
         if proxy.drains_from.get().is_none() && seated.admit(relay, now) {
             if !(is_gone || needs_flush) && streams.are_quiet(&waker) {
                 needs_flush = seated.serve(reader, writer, relay, &interrupt).await;
@@ -171,10 +175,11 @@ async fn relay_bytes(
         let is_refusing = relay.is_refusing();
         let (Buffers { from_client, to_client }, mut links) = relay.ends();
         let has_replies = !to_client.is_empty() || needs_flush;
+        let (input, output) = (from_client.len(), to_client.len());
         tokio::select! {
             biased;
             written = write(writer, to_client, &mut needs_flush), if has_replies => is_gone = written.is_err(),
-            passed = poll_fn(|context| streams.poll_transfer(context, links.each(), takes_replies)) => {
+            passed = poll_fn(|context| streams.poll_transfer(context, links.each(), takes_replies, |bytes| share.may_receive(bytes))) => {
                 if let Err((id, error)) = passed {
                     debug!(%error, "link lost");
                     proxy.with_router(|router| relay.on_link_lost(id, &error.to_string(), proxy.start.elapsed(), router));
@@ -185,8 +190,9 @@ async fn relay_bytes(
             }
             () = ready(()), if is_refusing => relay.on_input_idle(),
             () = interrupt.raised() => {}
-            () = share.change_turn(reception) => {}
         }
+        let Buffers { from_client, to_client } = relay.buffers();
+        progress += (from_client.len().saturating_sub(input) + output.saturating_sub(to_client.len())) as u64;
     }
 }
 

@@ -53,6 +53,7 @@ impl LinkStreams {
         context: &mut Context<'_>,
         links: impl Iterator<Item = LinkEnd<'a>>,
         reads: bool,
+        mut may_receive: impl FnMut(usize) -> bool,
     ) -> Poll<Result<(), (u64, io::Error)>> {
         let mut result = Poll::Pending;
         for (mut stream, end) in self.0.iter().zip(links) {
@@ -69,11 +70,11 @@ impl LinkStreams {
             if end.from_server.is_empty() {
                 *end.from_server = BytesMut::new();
             }
-            if reads
-                && !end.is_paused
-                && stream.poll_read_all(context, end.from_server).map_err(|error| (end.id, error))?.is_ready()
-            {
-                result = Poll::Ready(Ok(()));
+            if reads && !end.is_paused {
+                let read = stream.poll_read_all(context, end.from_server, &mut may_receive);
+                if read.map_err(|error| (end.id, error))?.is_ready() {
+                    result = Poll::Ready(Ok(()));
+                }
             }
         }
         result

@@ -5,37 +5,32 @@
 //! by the servers. Since anyone can send a request, the exemption for requests is capped at the
 //! largest size that any cluster can allow.
 //!
-//! A broadcast reaches all subscribers at once, and each needs a copy. So when memory gets short,
-//! they [take turns](Share::may_receive), and the rest of their messages stays on the server.
+//! A broadcast reaches all subscribers at once, and each needs a copy. Replies and messages
+//! therefore share a [`Pool`], and stay on the server while it has no room for them. Requests are
+//! outside the pool, because it takes a reply to free their memory.
 
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
     rc::Rc,
     task::Waker,
-    time::Duration,
+    time::Instant,
 };
 
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    time::{Instant, sleep_until},
-};
+use pontoon_net::memory::{Holding, Pool, REVIEW_INTERVAL, SHARE_BYTES_MIN};
+use tokio::time::sleep;
 
 use crate::Relay;
 
 /// Enough memory for any client library's handshake.
 const LOGIN_BYTES_MAX: usize = 4 << 10;
 
-/// A subscriber with fewer buffered bytes needs no turn.
-const LISTENER_BYTES: usize = 32 << 10;
-/// Number of subscribers that may complete a large message at the same time.
-const TURNS: usize = 8;
-/// A turn ends after this time, so that subscribers that don't read can't hold up the others.
-const TURN_TIME: Duration = Duration::from_millis(250);
+/// The pool gets half of the memory. The rest is for requests and the streams' uncounted windows.
+const POOL_DIVISOR: usize = 2;
 
 pub(super) struct Memory {
-    turns: Semaphore,
+    replies: RefCell<Pool>,
     bytes_max: usize,
     /// The sum over `clients`.
     bytes: Cell<usize>,
@@ -53,7 +48,7 @@ struct Client {
     /// are evicted first.
     is_suspect: Cell<bool>,
     is_evicted: Cell<bool>,
-    waker: Cell<Option<Waker>>,
+    waker: Option<Waker>,
 }
 
 /// One client's part of the memory. Dropping it frees that part.
@@ -61,23 +56,42 @@ pub(super) struct Share<'a> {
     memory: &'a Memory,
     number: u64,
     client: Rc<Client>,
-    turn: Cell<Option<(SemaphorePermit<'a>, Instant)>>,
+    /// The bytes of the client's replies, as of the latest [`Share::pace`].
+    reply_bytes: usize,
+    reader: Reader,
+    reception: Reception,
 }
 
-/// When a relay may receive more from its servers.
+/// Decides how a client waits once the pool is three quarters full.
+#[derive(Clone, Copy)]
+enum Reader {
+    /// The client has read everything, and only gets replies that it has asked for. It never waits,
+    /// because a whole broadcast could be ahead of it.
+    Requester,
+    /// The subscriber has read everything, and waits in the pool's line.
+    Subscriber,
+    /// The client must read first. It stays out of the line, where a stall would be excused.
+    Behind,
+}
+
+/// A client's standing with the pool.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reception {
-    Open,
-    /// Once the subscriber has read its complete messages.
-    AfterClient,
-    /// Once it's this subscriber's turn to complete a large message.
-    AfterTurn,
+enum Reception {
+    /// The client's replies are so small that the pool doesn't know of it.
+    Unpooled,
+    Pooled,
+    /// The relay is paused until it may receive this many bytes.
+    Refused(usize),
+    /// The pause is over, so the relay needn't ask for those bytes again.
+    Granted,
 }
 
 impl Memory {
     pub(super) fn new(bytes_max: usize) -> Memory {
+        let mut replies = Pool::default();
+        replies.set_capacity(bytes_max / POOL_DIVISOR);
         Memory {
-            turns: Semaphore::new(TURNS),
+            replies: RefCell::new(replies),
             bytes_max,
             bytes: Cell::new(0),
             clients: RefCell::default(),
@@ -89,21 +103,58 @@ impl Memory {
         self.bytes.get()
     }
 
-    /// Adds a client. `waker` is called if it's evicted.
+    /// Adds a client. `waker` is called if it's evicted, or may receive again.
     pub(super) fn share(&self, waker: Waker) -> Share<'_> {
-        let (number, client) =
-            (self.next_number.replace(self.next_number.get() + 1), Rc::<Client>::default());
-        client.waker.set(Some(waker));
+        let (number, client) = (
+            self.next_number.replace(self.next_number.get() + 1),
+            Rc::new(Client { waker: Some(waker), ..Client::default() }),
+        );
         self.clients.borrow_mut().insert(number, client.clone());
-        Share { memory: self, number, client, turn: Cell::new(None) }
+        Share {
+            memory: self,
+            number,
+            client,
+            reply_bytes: 0,
+            reader: Reader::Requester,
+            reception: Reception::Unpooled,
+        }
+    }
+
+    /// Keeps evicting the clients that hold up others by not reading, and never returns.
+    pub(super) async fn review(&self) {
+        loop {
+            sleep(REVIEW_INTERVAL).await;
+            if self.replies.borrow().waiting() > 0 {
+                let review = self.with_pool(|pool, now| pool.review(now));
+                review.wake.into_iter().for_each(|number| self.wake(number));
+                review.close.into_iter().for_each(|number| self.remove(number));
+            }
+        }
+    }
+
+    /// Runs `work` with the pool, then wakes the waiting clients that now have room.
+    fn with_pool<T>(&self, work: impl FnOnce(&mut Pool, Instant) -> T) -> T {
+        let (mut pool, now) = (self.replies.borrow_mut(), Instant::now());
+        let result = work(&mut pool, now);
+        while let Some(number) = pool.admit(now) {
+            self.wake(number);
+        }
+        result
+    }
+
+    fn wake(&self, number: u64) {
+        if let Some(waker) = self.clients.borrow().get(&number).and_then(|client| client.waker.as_ref()) {
+            waker.wake_by_ref();
+        }
     }
 
     fn remove(&self, number: u64) {
+        self.wake(number);
         if let Some(client) = self.clients.borrow_mut().remove(&number) {
             self.bytes.set(self.bytes.get() - client.bytes.get());
             client.is_evicted.set(true);
-            client.waker.take().into_iter().for_each(Waker::wake);
         }
+        self.with_pool(|pool, _| pool.remove(number));
     }
 }
 
@@ -130,37 +181,68 @@ impl Share<'_> {
         !self.client.is_evicted.get()
     }
 
-    /// Whether the relay may receive more from its servers.
-    pub(super) fn may_receive(&self, relay: &mut Relay) -> Reception {
-        let turn = self.turn.take();
-        let is_short = self.memory.bytes() > self.memory.bytes_max / 8;
-        if !is_short || !relay.listens() || relay.buffered_bytes()[2] < LISTENER_BYTES {
-            return Reception::Open;
+    /// Reports the relay's replies to the pool, and pauses or resumes the relay. `progress` is the
+    /// number of bytes that the client has sent and read.
+    pub(super) fn pace(&mut self, relay: &mut Relay, progress: u64) {
+        let [_, _, bytes] = relay.buffered_bytes();
+        let (id, has_output) = (self.number, !relay.buffers().to_client.is_empty());
+        self.reply_bytes = bytes;
+        self.reader = match has_output {
+            true => Reader::Behind,
+            false if relay.is_subscriber() => Reader::Subscriber,
+            false => Reader::Requester,
+        };
+        if self.reception == Reception::Unpooled && bytes <= SHARE_BYTES_MIN {
+            return;
         }
-        let has_turn = turn.is_some();
-        self.turn.set(turn);
-        match relay.buffers().to_client.is_empty() {
-            false => Reception::AfterClient,
-            true if has_turn => Reception::Open,
-            true => Reception::AfterTurn,
+        self.reception = self.memory.with_pool(|pool, now| {
+            pool.set(id, Holding { bytes, progress: has_output.then_some(progress) }, now);
+            let next = match self.reception {
+                Reception::Refused(wanted) => match self.ask(pool, wanted, now) {
+                    true => Reception::Granted,
+                    false => Reception::Refused(wanted),
+                },
+                _ if bytes <= SHARE_BYTES_MIN => Reception::Unpooled,
+                _ => Reception::Pooled,
+            };
+            if next == Reception::Unpooled {
+                pool.remove(id);
+            } else if has_output || next == Reception::Pooled && !relay.has_partial_reply() {
+                pool.finish(id, now);
+            }
+            // Only a complete message shows whether its subscriber reads. While the hard limit is
+            // far, start the next one, or frozen subscribers would be found one at a time.
+            if !has_output || self.memory.bytes() < self.memory.bytes_max / 4 * 3 {
+                pool.settle(id);
+            }
+            next
+        });
+        relay.set_paused(matches!(self.reception, Reception::Refused(_)));
+        // The relay must advance even if the bytes were lost with their link meanwhile.
+        if self.reception == Reception::Granted {
+            self.memory.wake(id);
         }
     }
 
-    /// Waits for the event that changes the client's turn.
-    pub(super) async fn change_turn(&self, reception: Reception) {
-        let turn = self.turn.take();
-        let end = turn.as_ref().map(|(_, end)| *end);
-        self.turn.set(turn);
-        match (reception, end) {
-            (Reception::AfterTurn, _) => {
-                let permit = self.memory.turns.acquire().await.expect("the semaphore stays open");
-                self.turn.set(Some((permit, Instant::now() + TURN_TIME)));
+    /// Whether the relay may take these bytes from a stream. If not, it must be paced again.
+    pub(super) fn may_receive(&mut self, bytes: usize) -> bool {
+        match self.reception {
+            Reception::Granted => true,
+            Reception::Refused(_) => false,
+            _ if self.reply_bytes + bytes <= SHARE_BYTES_MIN => true,
+            Reception::Unpooled | Reception::Pooled => {
+                let fits = self.memory.with_pool(|pool, now| self.ask(pool, bytes, now));
+                self.reception = if fits { Reception::Pooled } else { Reception::Refused(bytes) };
+                fits
             }
-            (_, Some(end)) => {
-                sleep_until(end).await;
-                self.turn.take();
-            }
-            _ => std::future::pending().await,
+        }
+    }
+
+    fn ask(&self, pool: &mut Pool, bytes: usize, now: Instant) -> bool {
+        match self.reader {
+            Reader::Requester => true,
+            Reader::Subscriber => pool.grow(self.number, bytes, now),
+            Reader::Behind => pool.bytes() + bytes <= self.memory.bytes_max / POOL_DIVISOR / 4 * 3,
         }
     }
 }

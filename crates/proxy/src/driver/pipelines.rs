@@ -73,7 +73,7 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
         loop {
             // After a stall, received bytes must be processed before timeouts.
             streams.follow(machine.links(), &proxy, now);
-            let passed = streams.poll_transfer(context, machine.links(), true);
+            let passed = streams.poll_transfer(context, machine.links(), true, |_| true);
             if let Poll::Ready(Err((id, _))) = passed {
                 machine.on_link_lost(id, now);
             }

@@ -58,6 +58,8 @@ pub(super) struct Client {
     pub(super) is_redirect_stale: bool,
     /// When the client last proved that its reads may be [shared](super::sharing).
     pub(super) proved_at: Option<Duration>,
+    /// See [`Relay::set_paused`](super::Relay::set_paused).
+    pub(super) is_paused: bool,
 }
 
 impl Client {
@@ -75,11 +77,12 @@ impl Client {
             redirect: None,
             is_redirect_stale: false,
             proved_at: None,
+            is_paused: false,
         }
     }
 
     pub(super) fn takes_replies(&self) -> bool {
-        self.fits(self.buffers.to_client.len(), REPLY_BYTES_MAX)
+        !self.is_paused && self.fits(self.buffers.to_client.len(), REPLY_BYTES_MAX)
     }
 
     /// Whether `bytes` is below `bytes_max`, or below the lower limit for an unauthenticated
