@@ -115,7 +115,12 @@ pub use machine::{
 pub use pontoon_lua::REDIS_VERSION;
 pub use pontoon_resp::{Reply, cluster::Slot};
 pub use redis::{
-    event_flags::EventFlags, glob, hyperloglog::hyperloglog_registers, json, limit::Limit, numbers, rdb,
+    event_flags::EventFlags,
+    glob,
+    hyperloglog::hyperloglog_registers,
+    json,
+    limit::{FixedLimit, Limit},
+    numbers, rdb,
     reply::CommandError,
 };
 pub use store::{

@@ -17,7 +17,7 @@ fn change(group: &mut Group, change: UserChange) -> Outcome {
     outcome
 }
 
-fn set_user(group: &mut Group, line: &str) -> Outcome {
+pub(crate) fn set_user(group: &mut Group, line: &str) -> Outcome {
     let words = split(line);
     let rules = words[1..].iter().map(hash_passwords).collect();
     change(group, UserChange::Set { name: words[0].clone(), rules })

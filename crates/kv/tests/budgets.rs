@@ -4,7 +4,7 @@ use pontoon_kv::{Command, CommandError, FeatureLevel, Limits, Outcome, Reply};
 use pontoon_lua::sha1_hex;
 use pontoon_random::{Rng, for_seeds, scaled};
 
-use crate::common::*;
+use crate::{common::*, rollbacks::at_level_1};
 
 const MIB: u64 = 1 << 20;
 const SMALL: Limits =
@@ -103,7 +103,7 @@ fn a_script_reports_its_progress_while_it_computes() {
 /// Only the versions that an open savepoint can return to are kept, so each level is undone once.
 #[test]
 fn old_versions_of_a_root_page_are_freed() {
-    let mut group = Group::with(Limits { value_bytes_max: 10_000, ..SMALL });
+    let mut group = at_level_1(Limits { value_bytes_max: 10_000, ..SMALL });
     let count = |times| format!("for i = 1, {times} do call('HINCRBY', 'hash', 'count', 1) end");
     let refused = |times| eval(&format!("{} return ('r'):rep(20000)", count(times)));
     group.execute(eval("for i = 1, 15 do call('HSET', 'hash', i, ('v'):rep(50)) end"));

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use pontoon_kv::{Command, MemStore, Reader, Reply, StoreError};
 
-use crate::common::*;
+use crate::{common::*, rollbacks::at_level_1};
 
 /// Builds a deep tree whose keys are all identical or nearly so.
 #[test]
@@ -48,7 +48,7 @@ fn a_failed_command_undoes_only_its_own_splices() {
     let limits = pontoon_kv::Limits { value_bytes_max: 1_000, ..Default::default() };
     let fields = |value: &str| (0..400).map(|number| format!(" {number} {value}")).collect::<String>();
     let states = [0, 1].map(|failures| {
-        let mut group = Group::with(limits);
+        let mut group = at_level_1(limits);
         group.run(&format!("HSET h{}", fields("first")));
         let failing = command(&format!("HSET h{} last {}", fields(&"v".repeat(90)), "v".repeat(1_001)));
         let before = vec![command("HSET h 7 second 8 second")];

@@ -6,7 +6,7 @@ use pontoon_kv::{
     SessionId, SessionKind, layout::USER_KEY_PREFIX_BYTES, limits::COMMAND_PARTS_MAX, read_record, sole_key,
 };
 
-use crate::common::*;
+use crate::{common::*, rollbacks::at_level_1};
 
 #[test]
 fn a_value_does_not_outgrow_its_limit() {
@@ -56,14 +56,12 @@ fn a_reply_does_not_outgrow_its_limit() {
     let read = |count| group.machine.read(&Command::mget(vec![bytes("k"); count])).unwrap();
     assert_eq!(read(34), too_large);
     assert!(matches!(read(3), Reply::Array(values) if values.len() == 3));
-    // A command in the log may reply with 80 MiB. The batch's fifth value exceeds that, so its
-    // command changes nothing.
-    let swap = || command("SET k lost GET");
+    // A command in the log may reply with 80 MiB. The batch's fifth value exceeds that.
     let mut commands = vec![get("k"); 4];
-    commands.extend([swap(), swap(), command("STRLEN k")]);
-    let replies = elements(group.execute(Command::batch(commands)));
-    assert!(replies[..4].iter().all(|reply| *reply == value(&large)));
-    assert_eq!(replies[4..], [too_large.clone(), too_large, Reply::Integer(16 << 20)]);
+    assert!(elements(group.execute(Command::batch(commands.clone()))) == vec![value(&large); 4]);
+    commands.push(command("SET k lost GET"));
+    assert_eq!(group.execute(Command::batch(commands)), too_large);
+    assert_eq!(group.read("STRLEN k"), Reply::Integer(16 << 20));
 }
 
 #[test]
@@ -134,7 +132,7 @@ fn a_read_of_one_key_needs_only_its_record() {
 
 #[test]
 fn a_command_that_fails_midway_changes_nothing() {
-    let mut group = Group::with(Limits { value_bytes_max: 10_000, chunks_freed_max: 1, ..Limits::default() });
+    let mut group = at_level_1(Limits { value_bytes_max: 10_000, chunks_freed_max: 1, ..Limits::default() });
     group.execute(set("old", [b'x'; 9_000]));
     let session = group.open();
     let records = |group: &Group| [HEAD, CHUNK].map(|space| group.pairs(space));
@@ -145,7 +143,7 @@ fn a_command_that_fails_midway_changes_nothing() {
     let failed = Outcome::Reply(Reply::from(CommandError::VALUE_TOO_LARGE));
     assert_eq!(group.once(session, 1, 1, Command::mset(pairs.clone())), failed);
     assert_eq!(records(&group), before);
-    // In a batch, only its own changes are undone.
+    // In a batch at level 1, only its own changes are undone.
     let batch = Command::batch([set("a", "1"), Command::mset(pairs), append("a", "2")]);
     let replies = elements(group.execute(batch));
     assert_eq!(replies[2], Reply::Integer(2));
@@ -375,7 +373,7 @@ fn the_work_per_batch_is_bounded() {
 /// The elements are chosen before the reply turns out to be too large.
 #[test]
 fn random_elements_count_as_work() {
-    let mut group = Group::with(FEW_STEPS);
+    let mut group = at_level_1(FEW_STEPS);
     group.run("SADD s a");
     let choices = " 3 SRANDMEMBER s -660000".repeat(200);
     let too_many = Reply::from(CommandError::TOO_MANY_STEPS);

@@ -109,9 +109,11 @@ fn a_corruption_error_uses_the_same_reply_space_on_all_replicas() {
     assert_eq!(pair.group.machine.apply(slice::from_ref(&entry)).unwrap()[0].1, Outcome::Done);
     pair.other.apply(&[entry]).unwrap();
     let commands = [vec![get("bad"); 100], vec![command("GETDEL a")]].concat();
-    let replies = elements(pair.execute(Command::batch(commands)));
-    assert_names_bad(&replies[0]);
-    assert_eq!(replies[100], Reply::from(pontoon_kv::CommandError::REPLY_TOO_LARGE));
+    assert_names_bad(&elements(pair.execute(Command::batch([get("bad")])))[0]);
+    assert_eq!(
+        pair.execute(Command::batch(commands)),
+        Reply::from(pontoon_kv::CommandError::REPLY_TOO_LARGE)
+    );
 }
 
 #[test]

@@ -5,7 +5,7 @@ use pontoon_kv::{
     state_hash,
 };
 
-use crate::common::*;
+use crate::{common::*, rollbacks::at_level_1};
 
 fn low() -> Limits {
     Limits { key_bytes_max: 3, value_bytes_max: 10, ..Limits::default() }
@@ -34,7 +34,7 @@ fn a_command_over_the_current_limit_changes_nothing() {
 }
 
 #[test]
-fn in_a_batch_only_the_commands_over_a_limit_fail() {
+fn at_level_1_only_the_commands_over_a_limit_fail() {
     let (commands, replies): (Vec<_>, Vec<_>) = [
         ("SET abc 1234567890", Reply::Ok),
         ("SET abcd v", CommandError::KEY_TOO_LARGE.into()),
@@ -47,7 +47,8 @@ fn in_a_batch_only_the_commands_over_a_limit_fail() {
     .into_iter()
     .map(|(line, reply)| (command(line), reply))
     .unzip();
-    assert_eq!(Group::with(low()).execute(Command::batch(commands)), Reply::Array(replies));
+    let mut group = at_level_1(low());
+    assert_eq!(group.execute(Command::batch(commands)), Reply::Array(replies));
 }
 
 #[test]

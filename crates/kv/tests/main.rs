@@ -37,6 +37,7 @@ mod replay;
 mod replay_coverage;
 mod replies;
 mod requeues;
+mod rollbacks;
 mod search_commands;
 mod session_logs;
 mod sessions;

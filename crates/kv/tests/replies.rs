@@ -60,8 +60,9 @@ fn an_entry_is_full_after_a_large_write_or_reply() {
 #[test]
 fn channel_names_count_toward_the_limit() {
     let publish = command(&format!("PUBLISH {} \"\"", "c".repeat(4_000)));
-    let Reply::Array(replies) = group().execute(Command::batch(vec![publish; 4])) else { panic!("an array") };
-    assert_eq!(replies[2..], [Reply::Integer(0), Reply::from(CommandError::REPLY_TOO_LARGE)]);
+    let batch = |count| group().execute(Command::batch(vec![publish.clone(); count]));
+    assert_eq!(elements(batch(3)), [0; 3].map(Reply::Integer));
+    assert_eq!(batch(4), CommandError::REPLY_TOO_LARGE.into());
 }
 
 #[test]
@@ -69,11 +70,9 @@ fn script_replies_count_toward_the_limit() {
     let mut group = group();
     for returned in ["s", "{ok = s}", "{err = s}", "{s:byte(1, 100)}"] {
         let script = command(&format!("EVAL \"local s = string.rep('x', 6000) return {returned}\" 0"));
-        let Reply::Array(replies) = group.execute(Command::batch(vec![script; 3])) else {
-            panic!("an array")
-        };
-        let too_large = Reply::from(CommandError::REPLY_TOO_LARGE);
-        assert_eq!(replies.iter().position(|reply| *reply == too_large), Some(2), "{returned}");
+        let mut batch = |count| group.execute(Command::batch(vec![script.clone(); count]));
+        assert_eq!(elements(batch(2)).len(), 2, "{returned}");
+        assert_eq!(batch(3), CommandError::REPLY_TOO_LARGE.into(), "{returned}");
     }
 }
 

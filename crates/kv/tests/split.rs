@@ -19,7 +19,7 @@ fn slot(number: u16) -> Slot {
     Slot::new(number).unwrap()
 }
 
-fn strict() -> Limits {
+pub(crate) fn strict() -> Limits {
     Limits { cluster_mode: ClusterMode::Strict, ..Limits::default() }
 }
 
@@ -201,7 +201,7 @@ pub(crate) fn copy_of(group: &Group) -> Proposal {
     propose(Change::Adopt { version: metadata.version, copy: metadata.copy.unwrap() })
 }
 
-fn load(name: &str, padding: usize) -> Command {
+pub(crate) fn load(name: &str, padding: usize) -> Command {
     let text = format!("#!lua name={name}\nredis.register_function('{name}', function() return 1 end)");
     words(&["FUNCTION", "LOAD", &(text + &" ".repeat(padding))])
 }

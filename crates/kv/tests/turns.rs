@@ -126,3 +126,15 @@ fn a_session_never_records_a_miss() {
         assert_eq!(group.apply_one(proposal), Outcome::Reply(reply), "after {write}");
     }
 }
+
+#[test]
+fn a_pop_that_exceeds_a_limit_gives_up_its_claim() {
+    let mut group = Group::new();
+    claim(&mut group, 'a', 10_000);
+    group.run("RPUSH k job");
+    let limits = group.limits;
+    group.set_limits(pontoon_kv::Limits { key_bytes_max: 3, ..limits });
+    assert_eq!(attempt(&mut group, 'a'), Ok(CommandError::KEY_TOO_LARGE.into()));
+    group.set_limits(limits);
+    assert_eq!(attempt(&mut group, 'b'), Ok(value("job")));
+}

@@ -3,7 +3,7 @@
 
 use pontoon_kv::{Command, CommandError, Limits, Reply};
 
-use crate::common::*;
+use crate::{common::*, rollbacks::at_level_1};
 
 fn too_many_steps() -> Reply {
     CommandError::TOO_MANY_STEPS.into()
@@ -41,15 +41,6 @@ fn typical_application_cleanups_fit_the_default_budget() {
     let transaction = Command::batch((1..=70_000).map(|n| del(&[&n.to_string()])).collect::<Vec<_>>());
     assert_eq!(transaction.check(&Limits::DEFAULT), Ok(()));
     assert!(group.execute(transaction) == Reply::Array(vec![Reply::Integer(1); 70_000]));
-}
-
-#[test]
-fn a_write_with_many_steps_does_not_run_out_of_revisions() {
-    let mut group =
-        Group::with(Limits { write_steps_max: 1 << 26, write_memory_max: 1 << 30, ..Limits::DEFAULT });
-    let script = command("EVAL \"for n = 1, 2100000 do redis.call('INCR', 'k') end\" 0");
-    assert_eq!(group.execute(script), Reply::from(CommandError::TOO_MANY_CHANGES));
-    assert_eq!(group.execute(increment("k", 1)), Reply::Integer(1));
 }
 
 #[test]
@@ -116,7 +107,6 @@ fn repeat(group: &mut Group, line: &str, times: usize) -> Reply {
 fn cpu_heavy_commands_on_few_records_exhaust_the_budget() {
     let mut group = Group::new();
     group.run(&format!("SADD set{}", numbers(100)));
-    group.run(&format!("XADD stream *{}", " \"\"".repeat(100_000)));
     group.run(&format!("SCRIPT LOAD --{}", "x".repeat(1_000_000)));
     group.set_limits(FEW_STEPS);
     let digest = pontoon_lua::sha1_hex(format!("--{}", "x".repeat(1_000_000)).as_bytes());
@@ -124,6 +114,17 @@ fn cpu_heavy_commands_on_few_records_exhaust_the_budget() {
         (format!("SCRIPT EXISTS {digest}"), 2_000),
         ("SCRIPT FLUSH".to_string(), 10),
         (format!("SSCAN set 0 MATCH {}x", "*".repeat(4_000)), 100),
+    ] {
+        assert!(repeat(&mut group, &line, times) == too_many_steps(), "{line:.40}");
+    }
+}
+
+#[test]
+fn commands_that_keep_exceeding_a_limit_exhaust_the_budget() {
+    let mut group = at_level_1(Limits::DEFAULT);
+    group.run(&format!("XADD stream *{}", " \"\"".repeat(100_000)));
+    group.set_limits(FEW_STEPS);
+    for (line, times) in [
         ("XRANGE stream - +".to_string(), 200),
         (format!("BITFIELD {} SET u8 0 1 SET u8 #16000000 1", "k".repeat(70_000)), 100),
     ] {
@@ -134,7 +135,7 @@ fn cpu_heavy_commands_on_few_records_exhaust_the_budget() {
 #[test]
 fn work_is_metered_even_if_the_reply_is_too_large() {
     let limits = Limits { value_bytes_max: 10_000, reply_bytes_max: 1 << 20, ..FEW_STEPS };
-    let mut group = Group::with(limits);
+    let mut group = at_level_1(limits);
     group.run(&format!("RPUSH list{}", numbers(100)));
     let sort = format!("SORT list BY none{}", " GET #".repeat(200));
     assert!(repeat(&mut group, &sort, 2_000) == too_many_steps());

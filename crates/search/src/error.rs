@@ -12,6 +12,9 @@ pub enum Error {
     /// because libraries compare them with the replies of Redis.
     #[error("{0}")]
     Invalid(String),
+    /// The request exceeds a limit that Redis doesn't have. The text is the complete error reply.
+    #[error("{0}")]
+    OverLimit(String),
     /// A document can't be indexed for this reason. The write that stores it still succeeds.
     #[error("{0}")]
     Unindexable(String),

@@ -208,7 +208,7 @@ impl Schema {
             return Err(Error::Invalid(format!("Duplicate field in schema - {}", printable(&field.name))));
         }
         if self.prefixes.len() > PREFIXES_MAX {
-            return Err(Error::Invalid(format!("Schema is limited to {PREFIXES_MAX} prefixes")));
+            return Err(Error::OverLimit(format!("Schema is limited to {PREFIXES_MAX} prefixes")));
         }
         check_size(&self.arguments())?;
         Ok(self)
@@ -217,7 +217,7 @@ impl Schema {
 
 fn check_size(arguments: &[Bytes]) -> Result<()> {
     if arguments.iter().map(|argument| argument.len() + 1).sum::<usize>() > SCHEMA_BYTES_MAX {
-        return Err(Error::Invalid(format!("Schema is limited to {SCHEMA_BYTES_MAX} bytes")));
+        return Err(Error::OverLimit(format!("Schema is limited to {SCHEMA_BYTES_MAX} bytes")));
     }
     Ok(())
 }

@@ -133,7 +133,10 @@ fn mutated_requests_give_a_reply_or_are_refused() {
             }
             let request = request.join(" ");
             for result in [index.run(aggregate, &request), index.run(search, &request)] {
-                assert!(matches!(result, Ok(_) | Err(Error::Invalid(_))), "{request}: {result:?}");
+                assert!(
+                    matches!(result, Ok(_) | Err(Error::Invalid(_) | Error::OverLimit(_))),
+                    "{request}: {result:?}"
+                );
             }
         }
     });

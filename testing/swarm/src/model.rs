@@ -24,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database, Limits, Reply,
+    Command, CommandError, Database, FeatureLevel, Limits, Reply,
     registry::{self, Categories},
 };
 
@@ -79,7 +79,7 @@ struct Call<'a> {
 impl Model {
     pub(crate) fn new(shape: &Shape) -> Model {
         Model {
-            limits: shape.limits,
+            limits: Limits { level: shape.level(), ..shape.limits },
             pins: shape.pins,
             has_low_limits: shape.has_low_limits(),
             ..Model::default()
@@ -101,6 +101,11 @@ impl Model {
             self.unreaped += len - database.len();
         }
         if is_oom(reply) || self.check_slots(request, reply) {
+            return self.compare_keys_of(request, state);
+        }
+        if self.limits.level > FeatureLevel::FIRST && exceeds_setting(reply) {
+            assert!(matches!(reply, Reply::Error(_)), "{request:?} continues beyond a limit: {reply:?}");
+            assert!(self.has_low_limits || !is_well_formed, "{request:?} is within the limits: {reply:?}");
             return self.compare_keys_of(request, state);
         }
         let replies = match (request.name(), reply) {
@@ -204,6 +209,19 @@ impl Model {
             keys.extend(own.keys().chain(items(&found).iter().map(bytes)).map(|key| (database, key.clone())));
         }
         keys
+    }
+}
+
+/// Whether the reply, or a part of it, says that a key, a value or a reply is too large.
+fn exceeds_setting(reply: &Reply) -> bool {
+    match reply {
+        Reply::Error(text) => {
+            [CommandError::KEY_TOO_LARGE, CommandError::VALUE_TOO_LARGE, CommandError::REPLY_TOO_LARGE]
+                .iter()
+                .any(|error| text.starts_with(error.text()))
+        }
+        Reply::Array(replies) => replies.iter().any(exceeds_setting),
+        _ => false,
     }
 }
 

@@ -14,7 +14,7 @@ use super::{
     subcommands::{bad_option, help},
 };
 use crate::{
-    Call, CommandError, DecodeError, Failure, Reply, StoreError,
+    Call, CommandError, DecodeError, Failure, FixedLimit, Reply, StoreError,
     codec::{Decoder, Encoding, put_bytes},
     exec::spec::*,
     redis::argv::{Word, integer},
@@ -187,7 +187,7 @@ fn text(call: &mut Call, library: &[u8]) -> Result<Bytes, Failure> {
 /// quotes the name only for `LOAD`.
 fn add(call: &mut Call, text: &Bytes, replaces: bool, quote: &str) -> Result<Reply, Failure> {
     if text.len() > TEXT_BYTES_MAX {
-        return Err(CommandError::new("ERR not executed: a library is limited to 1 MiB").into());
+        return Err(FixedLimit::LibraryBytes.error("ERR not executed: a library is limited to 1 MiB").into());
     }
     let name = library_name(text).map_err(|text| CommandError::from(format!("ERR {text}")))?;
     let functions = load_library(call, text)?;
@@ -207,7 +207,7 @@ fn add(call: &mut Call, text: &Bytes, replaces: bool, quote: &str) -> Result<Rep
         }
     }
     if others.len() + functions.len() > FUNCTIONS_MAX {
-        return Err(CommandError::new("ERR not executed: the limit is 1,000 functions").into());
+        return Err(FixedLimit::Functions.error("ERR not executed: the limit is 1,000 functions").into());
     }
     let library = Bytes::from(name);
     remove(call, &library, &replaced.unwrap_or_default());

@@ -151,7 +151,7 @@ fn parse_operations(mut args: &[Bytes]) -> Result<Vec<(Database, &[Bytes])>, Com
 /// Executes the operation with the number `at`. As in a `BATCH`, an `UNCHANGED` is a condition.
 fn execute(call: &mut Call, at: usize, database: Database, words: &[Bytes]) -> Result<(), Failure> {
     let failed = |error: CommandError| {
-        let code = if error.is_of_limit() { ErrorCode::Exceeded } else { ErrorCode::Failed };
+        let code = if error.stops_import() { ErrorCode::Exceeded } else { ErrorCode::Failed };
         Failure::from(CommandError::from(format!("{code} {at} {error}")))
     };
     let command = Command::parse_at_level(call.level(), database, words).map_err(failed)?;

@@ -9,7 +9,7 @@ use super::{
     subcommands::help,
 };
 use crate::{
-    Call, Command, CommandError, Database, Failure, Reply,
+    Call, Command, CommandError, Database, Failure, FixedLimit, Reply,
     data::{
         counts::key_bytes,
         record::{Stored, Value},
@@ -268,7 +268,9 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     }
     call.hold(bytes)?;
     if keys.len() > KEYS_MAX {
-        return Err(CommandError::new("ERR not executed: SWAPDB is limited to 50,000 keys").into());
+        return Err(FixedLimit::SwappedKeys
+            .error("ERR not executed: SWAPDB is limited to 50,000 keys")
+            .into());
     }
     for key in &keys {
         let (one, other) = (call.open_in(first, key)?, call.open_in(second, key)?);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{Call, CommandError, Failure, Reply, data::record::Stored, redis::argv::integer};
+use crate::{Call, CommandError, Failure, FixedLimit, Reply, data::record::Stored, redis::argv::integer};
 
 /// Maximum number of cells in the table that finds the subsequence. Redis allows eight times as
 /// many.
@@ -39,7 +39,7 @@ pub(super) fn lcs(call: &mut Call) -> Result<Reply, Failure> {
     let cells = values.iter().map(|value| value.as_ref().map_or(0, Stored::len) + 1).product::<u64>();
     if cells > CELLS_MAX {
         let text = "ERR the values are too long for LCS: their lengths multiply to more than 16 million";
-        return Err(CommandError::new(text).into());
+        return Err(FixedLimit::LcsCells.error(text).into());
     }
     call.spend(cells / CELLS_PER_STEP)?;
     for (text, value) in texts.iter_mut().zip(values.iter().flatten()) {

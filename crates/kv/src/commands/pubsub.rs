@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::subcommands::{bad_option, help};
 use crate::{
-    Audience, Call, ClusterTime, Command, CommandError, Database, Failure, NodeId, Reply, Topic,
+    Audience, Call, ClusterTime, Command, CommandError, Database, Failure, FixedLimit, NodeId, Reply, Topic,
     data::{
         collection::Table,
         subscriptions::{SUBSCRIPTION_LEASE_MS, SubscribingServer},
@@ -190,7 +190,11 @@ fn list(call: &mut Call, topic: Topic) -> Result<Reply, Failure> {
     let pattern = match &call.args()[1..] {
         [] => &b"*"[..],
         [pattern] if pattern.len() <= PATTERN_BYTES_MAX => pattern,
-        [_] => return Err(CommandError::new("ERR not executed: patterns are limited to 4,096 bytes").into()),
+        [_] => {
+            return Err(FixedLimit::PatternBytes
+                .error("ERR not executed: patterns are limited to 4,096 bytes")
+                .into());
+        }
         _ => return Err(bad_option(call).into()),
     };
     let names = names(call, topic, pattern)?;
@@ -211,7 +215,9 @@ fn names(call: &mut Call, topic: Topic, pattern: &[u8]) -> Result<BTreeSet<Bytes
             call.check_memory(bytes)?;
             match compared <= LIST_COMPARED_MAX {
                 true => Ok(true),
-                false => Err(CommandError::new("ERR not executed: the pattern takes too long").into()),
+                false => {
+                    Err(FixedLimit::PatternWork.error("ERR not executed: the pattern takes too long").into())
+                }
             }
         })?;
     }

@@ -5,7 +5,7 @@ use std::mem;
 use bytes::Bytes;
 
 use crate::{
-    Call, CommandError, Failure, Reply,
+    Call, CommandError, Failure, FixedLimit, Reply,
     data::collection::{Collection, Kind},
     redis::glob::{PATTERN_BYTES_MAX, matches_within},
 };
@@ -95,7 +95,9 @@ const COMPARED_PER_STEP: u64 = 64;
 impl<'a> Pattern<'a> {
     pub(super) fn new(pattern: Option<&'a Bytes>) -> Result<Pattern<'a>, CommandError> {
         if pattern.is_some_and(|pattern| pattern.len() > PATTERN_BYTES_MAX) {
-            return Err(CommandError::new("ERR not executed: patterns are limited to 4,096 bytes"));
+            return Err(
+                FixedLimit::PatternBytes.error("ERR not executed: patterns are limited to 4,096 bytes")
+            );
         }
         Ok(Pattern { pattern, seen_bytes: 0, compared: 0, spent: 0 })
     }
@@ -121,7 +123,7 @@ impl<'a> Pattern<'a> {
         let steps = self.compared / COMPARED_PER_STEP;
         let spent = call.spend(steps - mem::replace(&mut self.spent, steps));
         if self.takes_too_long() {
-            return Err(CommandError::new("ERR not executed: the pattern takes too long").into());
+            return Err(FixedLimit::PatternWork.error("ERR not executed: the pattern takes too long").into());
         }
         spent
     }

@@ -26,7 +26,7 @@ use self::{
 };
 use super::{registry::find, subcommands::help};
 use crate::{
-    Call, Command, CommandError, Database, Failure, Reply,
+    Call, Command, CommandError, Database, Failure, FixedLimit, Reply,
     exec::{acl::User, spec::*},
     mutants::{Mutant, planted},
     redis::{
@@ -128,7 +128,7 @@ fn prepare<T>(
         ScriptFailure::Error(text) => error_of(&text).into(),
         ScriptFailure::Exceeded(Bound::Cost) => CommandError::SCRIPT_TOO_LONG.into(),
         ScriptFailure::Exceeded(bound) => {
-            CommandError::from(format!("ERR not executed: {bound} while it loads")).into()
+            FixedLimit::LoadingMemory.error_from(format!("ERR not executed: {bound} while it loads")).into()
         }
         ScriptFailure::Stopped => unreachable!("only a command stops a script"),
     })
@@ -260,7 +260,7 @@ impl Data<'_, '_, '_> {
             .user
             .as_ref()
             .and_then(|user| user.check_counting(spec, self.database, args, &mut self.checking_cost).err());
-        denied.map_or(Ok(()), |denied| Err(CommandError::from(denied.text_for_script())))
+        denied.map_or(Ok(()), |denied| Err(denied.error_for_script()))
     }
 
     /// Answers one of the [`server_commands`].
@@ -281,14 +281,17 @@ impl Host for Data<'_, '_, '_> {
         let error = |error: CommandError| Value::Error(error.text().to_owned().into());
         if let Some(command) = server_commands::find(words[0]) {
             let answered = self.answer(command, &copies(&words[1..])).or_else(|failure| match failure {
-                // A script can catch any error, except for the end of its budget.
-                Failure::Command(refusal) => self.call.spend(0).map(|()| error(refusal)),
+                // A script can catch any error, except for an exceeded limit.
+                Failure::Command(refusal) if !self.call.is_aborted_by(&refusal) => {
+                    self.call.spend(0).map(|()| error(refusal))
+                }
                 failure => Err(failure),
             });
             return answered.map_err(|failure| self.stop(failure));
         }
         let command = match self.parse(words) {
             Ok(command) => command,
+            Err(refusal) if self.call.is_aborted_by(&refusal) => return Err(self.stop(refusal.into())),
             Err(refusal) => return Ok(error(refusal)),
         };
         match self.call.in_working_memory(|call| call.execute(&command)) {

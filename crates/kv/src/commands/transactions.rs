@@ -70,7 +70,7 @@ impl Command {
 }
 
 /// Executes commands in order. If one fails, only its own changes are undone, and the others are
-/// still executed.
+/// still executed, unless it has [exceeded a limit](Call::is_aborted_by).
 ///
 /// Each `UNCHANGED` at the start is a condition. If any condition doesn't hold, no command is
 /// executed, and the reply is a null array.

@@ -106,7 +106,14 @@ fn turn(call: &mut Call) -> Result<Reply, Failure> {
         claims.save(call, queue);
         return Ok(Miss::LeftForOthers.into());
     }
-    let reply = call.execute(attempt)?;
+    let reply = match call.execute(attempt) {
+        // The pop is all that the client has asked for. Its claims must end, or others would wait.
+        Err(Failure::Command(error)) if call.is_aborted_by(&error) => {
+            call.spend(0)?;
+            error.into()
+        }
+        result => result?,
+    };
     if let Some(miss) = Miss::of(&reply) {
         return Ok(miss.into());
     }

@@ -6,6 +6,7 @@ use crate::{CommandError, StoreError};
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// A deterministic error. The command's changes are undone, and the error becomes the reply.
+    /// An exceeded limit also undoes any enclosing script or transaction.
     #[error(transparent)]
     Command(#[from] CommandError),
     /// The state can't be read. Corruption inside a value becomes the command's reply, and its

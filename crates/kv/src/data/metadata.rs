@@ -2,7 +2,7 @@
 //! must fit in one message and one log entry.
 
 use crate::{
-    CommandError, Reader, StoreError,
+    CommandError, FixedLimit, Reader, StoreError,
     store::layout::{FUNCTION, LIBRARY, SYSTEM, USER},
 };
 
@@ -17,9 +17,8 @@ pub(crate) const USERS: Quota = Quota {
 pub(crate) const LIBRARIES: Quota = Quota {
     kinds: &[LIBRARY, FUNCTION],
     bytes_max: 8 << 20,
-    error: CommandError::new(
-        "ERR not executed: libraries are limited to 8 MiB in total in a sharded cluster; delete some",
-    ),
+    error: FixedLimit::SharedLibraryBytes
+        .error("ERR not executed: libraries are limited to 8 MiB in total in a sharded cluster; delete some"),
 };
 
 /// A limit on the total size of some kinds of system records.

@@ -24,7 +24,7 @@ pub use self::{
 };
 use super::spec::{Access, BATCH, Effect, KEY_PATTERNS, KeyFlags, NO_AUTH, Spec};
 use crate::{
-    Command, Database, Index,
+    Command, CommandError, Database, FixedLimit, Index,
     redis::glob::{is_open_ended, matches, matches_counting},
 };
 
@@ -101,12 +101,14 @@ pub enum Denied {
 }
 
 impl Denied {
-    /// The error message to use when the denied command was called from a script.
-    pub(crate) fn text_for_script(&self) -> String {
+    /// The error to use when the denied command was called from a script.
+    pub(crate) fn error_for_script(&self) -> CommandError {
         let text = self.to_string();
-        text.strip_prefix("NOPERM ")
-            .map(|reason| format!("ERR ACL failure in script: {reason}"))
-            .unwrap_or(text)
+        let text = match text.strip_prefix("NOPERM ") {
+            Some(reason) => format!("ERR ACL failure in script: {reason}"),
+            None => text,
+        };
+        if *self == Denied::TooLong { FixedLimit::PermissionWork.error_from(text) } else { text.into() }
     }
 }
 

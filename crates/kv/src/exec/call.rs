@@ -132,7 +132,13 @@ impl<'a, 's> Call<'a, 's> {
     }
 
     /// Executes the command. If its function fails, all of its changes are undone.
-    pub(crate) fn run(mut self) -> Result<Reply, StoreError> {
+    pub(crate) fn run(self) -> Result<Reply, StoreError> {
+        Ok(self.attempt()?.unwrap_or_else(Reply::from))
+    }
+
+    /// Like [`Call::run`], but keeps the type of the command's error.
+    #[inline(always)]
+    fn attempt(mut self) -> Result<Result<Reply, CommandError>, StoreError> {
         let Budget { left, value_bytes, message_bytes, working_bytes, .. } = *self.budget;
         let savepoint = match &mut self.state {
             State::Log(state) => Some(state.open_savepoint()),
@@ -161,9 +167,9 @@ impl<'a, 's> Call<'a, 's> {
         self.budget.working_bytes = working_bytes;
         let (error, steps) = match result {
             Ok(reply) => {
-                let Some(reason) = self.reply_corruption.take() else { return Ok(reply) };
+                let Some(reason) = self.reply_corruption.take() else { return Ok(Ok(reply)) };
                 // Other replicas haven't failed, so this failure costs no steps and frees no room.
-                return Ok(self.blame(reason)?.0.into());
+                return Ok(Err(self.blame(reason)?.0));
             }
             Err(Failure::Command(error)) => (error, 0),
             // For a slot of another shard, the caller replaces this reply.
@@ -177,7 +183,7 @@ impl<'a, 's> Call<'a, 's> {
             Err(Failure::Store(error)) => return Err(error),
             Err(Failure::Undecided) => {
                 self.budget.is_undecided = true;
-                return Ok(Reply::Nil);
+                return Ok(Ok(Reply::Nil));
             }
         };
         // The room in the reply is free again, but the work of filling it was done.
@@ -190,14 +196,15 @@ impl<'a, 's> Call<'a, 's> {
         self.budget.refused_by = error.limit().or(self.budget.refused_by);
         self.budget.scanned = None;
         if error.limit() == Some(Limit::WriteMemory) {
-            // The whole write fails. Otherwise, a script could pop a job and then fail to store it.
+            // The whole write fails, even at level 1.
             self.budget.memory_end = 0;
         }
-        Ok(error.into())
+        Ok(Err(error))
     }
 
     /// Executes a command of a `BATCH` or a script. If the command fails, the error is the reply,
-    /// and only this command's changes are undone.
+    /// and only this command's changes are undone, unless it [aborts](Call::is_aborted_by) the
+    /// request.
     pub(crate) fn execute(&mut self, command: &Command) -> Result<Reply, Failure> {
         self.check_reach(command)?;
         let (key_changes, renewals) = (self.key_changes(), self.budget.space.renewals);
@@ -219,7 +226,11 @@ impl<'a, 's> Call<'a, 's> {
         };
         let mut call = Call::new(command, self.limits, self.budget, state);
         call.author = call.author.or(self.author);
-        let reply = call.run()?;
+        let reply = match call.attempt()? {
+            Ok(reply) => reply,
+            Err(error) if self.is_aborted_by(&error) => return Err(error.into()),
+            Err(error) => error.into(),
+        };
         let changed_keys = self.key_changes() - key_changes;
         let is_renewal = changed_keys == 1 && self.budget.space.renewals > renewals;
         if !is_renewal && !matches!(reply, Reply::Error(_)) {
@@ -229,6 +240,11 @@ impl<'a, 's> Call<'a, 's> {
         self.check_slots()?;
         self.check_budget()?;
         Ok(reply)
+    }
+
+    /// Whether a command's error also undoes the script and the transaction around it.
+    pub(crate) fn is_aborted_by(&self, error: &CommandError) -> bool {
+        error.is_over_limit() && self.level() > FeatureLevel::FIRST
     }
 
     pub(crate) fn level(&self) -> FeatureLevel {

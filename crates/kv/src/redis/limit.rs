@@ -1,4 +1,7 @@
-//! The cluster settings that can refuse a request.
+//! The resource limits that Redis doesn't have.
+//!
+//! No application expects them halfway through a transaction or script, so from feature level 2 on,
+//! exceeding one undoes the whole request. `tests/rollbacks.rs` must have a case for each variant.
 
 /// A limit that keeps refusing a request, however often it is retried, until an operator raises its
 /// [setting](crate::Setting::of_limit).
@@ -31,4 +34,49 @@ impl Limit {
             Limit::WriteMemory => "write-memory-max",
         }
     }
+}
+
+/// A resource limit that has no setting. `docs/limits.md` lists the values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FixedLimit {
+    /// The size of a record, which must fit into a block of a snapshot.
+    RecordBytes,
+    /// The revisions and value ids of one log entry.
+    Changes,
+    /// The length of a channel's name.
+    ChannelBytes,
+    /// The length of a glob pattern.
+    PatternBytes,
+    /// The comparisons of a glob pattern.
+    PatternWork,
+    /// The comparisons of a script's keys with its user's patterns.
+    PermissionWork,
+    /// The number of keys that `SWAPDB` moves.
+    SwappedKeys,
+    /// The product of the lengths that `LCS` compares.
+    LcsCells,
+    /// The size of a cached script.
+    ScriptBytes,
+    /// The memory for compiling a script or loading a library.
+    LoadingMemory,
+    /// The size of a library.
+    LibraryBytes,
+    /// The number of functions.
+    Functions,
+    /// The total size of the libraries in a sharded cluster.
+    SharedLibraryBytes,
+    /// The length and nesting of a JSON path.
+    JsonPath,
+    /// The compiled size of a regular expression in a JSON path.
+    JsonRegex,
+    /// The nesting of the reply to `JSON.RESP`.
+    ReplyDepth,
+    /// The length of an index's name or alias.
+    IndexNameBytes,
+    /// The number and total size of a shard's index definitions.
+    Indexes,
+    /// The size and complexity of a schema or a query.
+    SearchRequest,
+    /// The data that a query examines ahead of an index's background work.
+    IndexBacklog,
 }

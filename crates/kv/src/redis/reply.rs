@@ -6,7 +6,7 @@ use std::borrow::Cow;
 
 use pontoon_resp::Reply;
 
-use super::limit::Limit;
+use super::limit::{FixedLimit, Limit};
 
 /// A Redis-style error reply: a code such as `ERR`, followed by a message.
 ///
@@ -16,7 +16,26 @@ use super::limit::Limit;
 #[error("{text}")]
 pub struct CommandError {
     text: Cow<'static, str>,
-    limit: Option<Limit>,
+    cause: Cause,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Ordinary,
+    Setting(Limit),
+    Fixed(FixedLimit),
+}
+
+impl FixedLimit {
+    /// Like [`CommandError::new`], for a request that exceeds this limit.
+    pub(crate) const fn error(self, text: &'static str) -> CommandError {
+        CommandError { text: Cow::Borrowed(text), cause: Cause::Fixed(self) }
+    }
+
+    /// Like [`FixedLimit::error`], for a text that is built at run time.
+    pub(crate) fn error_from(self, text: String) -> CommandError {
+        CommandError { text: Cow::Owned(text), cause: Cause::Fixed(self) }
+    }
 }
 
 impl CommandError {
@@ -37,9 +56,7 @@ impl CommandError {
     pub const VALUE_TOO_LARGE: CommandError =
         CommandError::over(Limit::ValueBytes, "ERR string exceeds maximum allowed size (value-bytes-max)");
     /// The command would write a record that no snapshot or backup could hold.
-    pub const RECORD_TOO_LARGE: CommandError = CommandError::new(
-        "ERR not executed: a key or name is too long to store; use a shorter one, or rename or delete the key",
-    );
+    pub const RECORD_TOO_LARGE: CommandError = FixedLimit::RecordBytes.error("ERR not executed: a key or name is too long to store; use a shorter one, or rename or delete the key");
     /// The reply would be too large: the command asks for several large values.
     pub const REPLY_TOO_LARGE: CommandError = CommandError::over(
         Limit::ReplyBytes,
@@ -69,8 +86,8 @@ impl CommandError {
          write-steps-max; send much less at once, or raise the limit that `pontoon doctor` names",
     );
     /// The command would use up the revisions or value ids of its log entry.
-    pub const TOO_MANY_CHANGES: CommandError =
-        CommandError::new("ERR not executed: the request has too many writes for one log entry; split it");
+    pub const TOO_MANY_CHANGES: CommandError = FixedLimit::Changes
+        .error("ERR not executed: the request has too many writes for one log entry; split it");
     /// The command's function changed pages of a collection, and didn't save the collection.
     pub const UNSAVED_PAGES: CommandError = CommandError::new(
         "ERR the command changed nothing, because it would have corrupted its key; report this bug in Pontoon",
@@ -90,17 +107,22 @@ impl CommandError {
 
     /// Creates an error from a text that starts with its code, such as `ERR`, without a `-`.
     pub const fn new(text: &'static str) -> CommandError {
-        CommandError { text: Cow::Borrowed(text), limit: None }
+        CommandError { text: Cow::Borrowed(text), cause: Cause::Ordinary }
     }
 
     /// Like [`CommandError::new`], for a request that exceeds a limit.
     pub(crate) const fn over(limit: Limit, text: &'static str) -> CommandError {
-        CommandError { text: Cow::Borrowed(text), limit: Some(limit) }
+        CommandError { text: Cow::Borrowed(text), cause: Cause::Setting(limit) }
     }
 
     /// The limit that has refused the request, if raising it would help.
     pub fn limit(&self) -> Option<Limit> {
-        self.limit
+        if let Cause::Setting(limit) = self.cause { Some(limit) } else { None }
+    }
+
+    /// Whether the cause is a [`Limit`] or a [`FixedLimit`].
+    pub(crate) fn is_over_limit(&self) -> bool {
+        self.cause != Cause::Ordinary
     }
 
     /// The full message, including the error code.
@@ -108,8 +130,8 @@ impl CommandError {
         &self.text
     }
 
-    /// Whether the command exceeded a size or work limit that Redis doesn't have.
-    pub(crate) fn is_of_limit(&self) -> bool {
+    /// Whether an import reports the error as `EXCEEDED`. Level 1 decides that by the text.
+    pub(crate) fn stops_import(&self) -> bool {
         [
             CommandError::KEY_TOO_LARGE,
             CommandError::VALUE_TOO_LARGE,
@@ -133,13 +155,13 @@ impl PartialEq for CommandError {
 
 impl From<String> for CommandError {
     fn from(text: String) -> CommandError {
-        CommandError { text: Cow::Owned(text), limit: None }
+        CommandError { text: Cow::Owned(text), cause: Cause::Ordinary }
     }
 }
 
 impl From<Cow<'static, str>> for CommandError {
     fn from(text: Cow<'static, str>) -> CommandError {
-        CommandError { text, limit: None }
+        CommandError { text, cause: Cause::Ordinary }
     }
 }
 

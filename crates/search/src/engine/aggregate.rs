@@ -126,7 +126,9 @@ impl<'a> Options<'a> {
             _ => return Ok(false),
         }
         if clauses.len() > CLAUSES_MAX {
-            return Err(Error::invalid(format!("ERR an aggregation can have at most {CLAUSES_MAX} clauses")));
+            return Err(Error::OverLimit(format!(
+                "ERR an aggregation can have at most {CLAUSES_MAX} clauses"
+            )));
         }
         Ok(true)
     }
@@ -195,7 +197,7 @@ impl Builder<'_> {
 
     fn group_by(&mut self, context: &mut Context, names: &[Bytes]) -> Result<()> {
         if self.earlier.len() == GROUPINGS_MAX {
-            return Err(Error::invalid(format!("ERR GROUPBY can be used at most {GROUPINGS_MAX} times")));
+            return Err(Error::OverLimit(format!("ERR GROUPBY can be used at most {GROUPINGS_MAX} times")));
         }
         let mut groups = Groups::default();
         let mut columns = Columns::default();

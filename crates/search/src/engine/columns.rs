@@ -117,7 +117,7 @@ impl<'q> Columns<'q> {
             return Ok(position);
         }
         if self.names.len() == COLUMNS_MAX {
-            return Err(Error::invalid(format!("ERR a query can use at most {COLUMNS_MAX} properties")));
+            return Err(Error::OverLimit(format!("ERR a query can use at most {COLUMNS_MAX} properties")));
         }
         self.names.push(Bytes::copy_from_slice(name));
         self.sources.push(source);

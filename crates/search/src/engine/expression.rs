@@ -167,7 +167,9 @@ impl<'t> Grammar<'t, '_> {
 
     fn operand(&mut self, depth: u32) -> Result<Expression> {
         if depth > DEPTH_MAX {
-            return Err(Error::invalid(format!("ERR an expression can be nested at most {DEPTH_MAX} deep")));
+            return Err(Error::OverLimit(format!(
+                "ERR an expression can be nested at most {DEPTH_MAX} deep"
+            )));
         }
         if let Some(literal) = self.accept(alt((numeral, string))) {
             return Ok(Expression::Literal(literal));

@@ -138,7 +138,9 @@ impl Evaluation<'_> {
                 let earlier = self.row.sections().take(field).map(|section| section.span);
                 self.positions.extend(entry.positions(earlier.fold(0, u32::saturating_add)));
                 if self.positions.len() > POSITIONS_MAX {
-                    return Err(Error::invalid("ERR a phrase matches too many words: use fewer terms"));
+                    return Err(Error::OverLimit(
+                        "ERR a phrase matches too many words: use fewer terms".into(),
+                    ));
                 }
             }
         }

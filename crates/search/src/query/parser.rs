@@ -343,14 +343,14 @@ fn height(node: &Node) -> usize {
 
 fn check_depth(depth: usize) -> Result<()> {
     if depth > DEPTH_MAX {
-        return Err(Error::Invalid(format!("ERR the query is nested more than {DEPTH_MAX} levels deep")));
+        return Err(Error::OverLimit(format!("ERR the query is nested more than {DEPTH_MAX} levels deep")));
     }
     Ok(())
 }
 
 fn check_length(subject: &str, text: &[u8]) -> Result<()> {
     if text.len() > QUERY_BYTES_MAX {
-        return Err(Error::Invalid(format!("ERR {subject} is longer than {QUERY_BYTES_MAX} bytes")));
+        return Err(Error::OverLimit(format!("ERR {subject} is longer than {QUERY_BYTES_MAX} bytes")));
     }
     Ok(())
 }

@@ -83,11 +83,11 @@ impl Shape {
     }
 
     pub(super) fn fuzzy(word: &[u8], distance: usize) -> Result<Shape> {
+        let refusal = || format!("ERR a fuzzy term must be at most {FUZZY_BYTES_MAX} bytes of UTF-8");
         match str::from_utf8(word) {
             Ok(word) if word.len() <= FUZZY_BYTES_MAX => Ok(Shape::Fuzzy { word: word.into(), distance }),
-            _ => Err(Error::Invalid(format!(
-                "ERR a fuzzy term must be at most {FUZZY_BYTES_MAX} bytes of UTF-8"
-            ))),
+            Ok(_) => Err(Error::OverLimit(refusal())),
+            Err(_) => Err(Error::Invalid(refusal())),
         }
     }
 }

@@ -206,5 +206,5 @@ fn the_positions_of_a_phrase_are_bounded() {
     let text = "x ".repeat(1025);
     let row = build(&schema("SCHEMA f TEXT"), &[string(&text)]).unwrap();
     let phrase = parse("SCHEMA f TEXT", 2, &format!("'{text}'")).unwrap().filter;
-    assert!(matches!(phrase.matches(&row, &mut Budget(u64::MAX)), Err(Error::Invalid(_))));
+    assert!(matches!(phrase.matches(&row, &mut Budget(u64::MAX)), Err(Error::OverLimit(_))));
 }

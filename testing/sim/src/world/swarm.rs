@@ -27,6 +27,8 @@ pub(super) struct SwarmClient {
     pending: Option<(Command, bool)>,
     /// Whether the reference has executed the same commands as the cluster.
     is_in_step: bool,
+    /// Whether the request in flight may run at feature level 1, unlike in the reference.
+    may_run_at_level_1: bool,
 }
 
 impl World {
@@ -38,7 +40,8 @@ impl World {
             shape.key_prefix = format!("{{{}}}", self.setup.seed);
         }
         let reference = Run::new(shape);
-        self.clients[id].swarm = Some(SwarmClient { reference, pending: None, is_in_step: true });
+        self.clients[id].swarm =
+            Some(SwarmClient { reference, pending: None, is_in_step: true, may_run_at_level_1: true });
     }
 
     pub(super) fn send_swarm_request(&mut self, id: ClientId) {
@@ -58,7 +61,9 @@ impl World {
         }
         let (words, is_well_formed) = swarm.reference.generator.request();
         // In a transaction, an error is a part of the reply, which the Clerk passes on as it is.
+        // If a limit undoes the whole transaction, the reference skips it.
         let words = if words[0] == "BATCH" { words } else { transaction([words]) };
+        swarm.may_run_at_level_1 = !has_search;
         swarm.pending = Some((parse(&words), is_well_formed));
         let op = self.history.call_unchecked();
         self.start_request(id, op, words);
@@ -82,6 +87,13 @@ impl SwarmClient {
             }
         };
         let expected = as_received(self.reference.execute(&command, is_well_formed));
+        // At level 1, a transaction continues after a command has exceeded a limit.
+        if self.may_run_at_level_1
+            && matches!((reply, &expected), (Reply::Array(parts), Reply::Error(_)) if parts.contains(&expected))
+        {
+            self.is_in_step = false;
+            return Ok(true);
+        }
         // A stream read returns only the entries that fit into a reply.
         if *reply != expected && lowered.is_some_and(|usual| self.is_due_to_limits(reply, usual)) {
             self.is_in_step = false;

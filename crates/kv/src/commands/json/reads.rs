@@ -7,7 +7,7 @@ use pontoon_lua::REPLY_DEPTH_MAX;
 
 use super::{EXPECTED_STRING, NO_ARRAY, NO_KEY};
 use crate::{
-    Call, CommandError, Failure, Reply,
+    Call, CommandError, Failure, FixedLimit, Reply,
     data::{
         collection::{Document, Kind},
         record::Value,
@@ -163,9 +163,9 @@ pub(super) fn nested(meter: &mut Meter, node: Node) -> Result<Reply, Failure> {
         (Type::String, _) => string(meter, node.text())?,
         // Any read may be a part of a request whose reply a session records.
         _ if node.depth >= REPLY_DEPTH_MAX => {
-            return Err(
-                CommandError::new("ERR replies are limited to 120 nesting levels: use JSON.GET").into()
-            );
+            return Err(FixedLimit::ReplyDepth
+                .error("ERR replies are limited to 120 nesting levels: use JSON.GET")
+                .into());
         }
         (kind, _) => {
             let mut parts = vec![Reply::Status(if kind == Type::Array { "[" } else { "{" }.into())];

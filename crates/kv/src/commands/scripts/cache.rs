@@ -12,7 +12,7 @@ use pontoon_lua::sha1_hex;
 
 use super::TEXT_BYTES_MAX;
 use crate::{
-    Call, CommandError, Failure, Reply,
+    Call, CommandError, Failure, FixedLimit, Reply,
     store::layout::{SCRIPT, SCRIPT_CATALOG, corrupt},
 };
 
@@ -20,7 +20,7 @@ const LOADED: Kind = Kind { name: b"load", scripts_max: 1_000 };
 const EVALUATED: Kind = Kind { name: b"eval", scripts_max: 500 };
 
 const TOO_LONG: CommandError =
-    CommandError::new("ERR not executed: cached scripts are limited to 1 MiB: use EVAL");
+    FixedLimit::ScriptBytes.error("ERR not executed: cached scripts are limited to 1 MiB: use EVAL");
 
 /// The SHA-1 of a script's text, in hexadecimal digits.
 type Digest = [u8; 40];

@@ -41,9 +41,12 @@ impl Definition {
         schema: Schema,
     ) -> Result<Definition, CommandError> {
         let parse = |field: &Field| {
-            Path::parse(&field.path).map_err(|_| {
+            Path::parse(&field.path).map_err(|error| {
+                if error.is_over_limit() {
+                    return error;
+                }
                 let [path, attribute, index] = [&field.path, &field.name, &name].map(|text| printable(text));
-                format!("Invalid JSONPath '{path}' in attribute '{attribute}' in index '{index}'")
+                format!("Invalid JSONPath '{path}' in attribute '{attribute}' in index '{index}'").into()
             })
         };
         let paths = match schema.key_type {

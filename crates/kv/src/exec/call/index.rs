@@ -26,7 +26,7 @@ use super::{
     scans::{RECORD_STEPS, SCAN_STEPS},
 };
 use crate::{
-    Command, CommandError, Database, Encoding, Failure, StoreError, VectorFormat, VisitSketch,
+    Command, CommandError, Database, Encoding, Failure, FixedLimit, StoreError, VectorFormat, VisitSketch,
     data::{
         collection::PostingList,
         index::{
@@ -246,6 +246,7 @@ impl Call<'_, '_> {
 pub(crate) fn search_failure(error: Error) -> Failure {
     match error {
         Error::Corrupt => inconsistent(),
+        Error::OverLimit(text) => FixedLimit::SearchRequest.error_from(text).into(),
         error => CommandError::from(error.to_string()).into(),
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::Call;
 use crate::{
-    Audience, ClusterTime, CommandError, Database, Failure, Reply,
+    Audience, ClusterTime, CommandError, Database, Failure, FixedLimit, Reply,
     data::record::{Head, Stored, Value},
     store::layout::{CHUNK_BYTES, database_of},
 };
@@ -45,7 +45,7 @@ impl Call<'_, '_> {
     /// Sends a message to subscribers, unless the command is undone.
     pub(crate) fn send(&mut self, audience: Audience, channel: Bytes, text: Bytes) -> Result<(), Failure> {
         const CHANNEL: CommandError =
-            CommandError::new("ERR not executed: channel names are limited to 4096 bytes");
+            FixedLimit::ChannelBytes.error("ERR not executed: channel names are limited to 4096 bytes");
         if channel.len() > CHANNEL_BYTES_MAX {
             return Err(CHANNEL.into());
         }

@@ -3,7 +3,7 @@
 use regex_lite::{Regex, RegexBuilder};
 
 use super::meter::Meter;
-use crate::{CommandError, Failure};
+use crate::{CommandError, Failure, FixedLimit};
 
 /// Size limits tried when compiling a pattern. The regex library doesn't report a compiled size, so
 /// the smallest limit that succeeds serves as the estimate.
@@ -13,8 +13,10 @@ const SIZE_PER_WORK: usize = 16;
 /// Work and memory of parsing a pattern, for each of its bytes.
 const PARSE_COST: usize = 128;
 
-const INVALID: CommandError =
-    CommandError::new("ERR the pattern after =~ is invalid, too large, or uses a Unicode class");
+/// Level 1 has one text for both errors.
+const REFUSAL: &str = "ERR the pattern after =~ is invalid, too large, or uses a Unicode class";
+const INVALID: CommandError = CommandError::new(REFUSAL);
+const TOO_LARGE: CommandError = FixedLimit::JsonRegex.error(REFUSAL);
 const NEEDS_UNICODE: CommandError = CommandError::new(
     "ERR character classes and the i flag of =~ support only ASCII, but a string is not ASCII: list the \
      characters in brackets, as in [0-9]",
@@ -30,14 +32,18 @@ pub(crate) struct Pattern {
 impl Pattern {
     pub(crate) fn compile(meter: &mut Meter, text: &[u8]) -> Result<Pattern, Failure> {
         let text = str::from_utf8(text).map_err(|_| INVALID)?;
+        let mut last_error = None;
         for size in SIZES {
             // A search has room for each group in each state.
             meter.hold(text.len() * PARSE_COST + size * (2 + text.matches('(').count()))?;
-            if let Ok(regex) = RegexBuilder::new(text).size_limit(size).build() {
-                return Ok(Pattern { regex, size, needs_ascii: needs_ascii(text) });
+            match RegexBuilder::new(text).size_limit(size).build() {
+                Ok(regex) => return Ok(Pattern { regex, size, needs_ascii: needs_ascii(text) }),
+                Err(error) => last_error = Some(error),
             }
         }
-        Err(INVALID.into())
+        // The library's errors have no kinds, but can be compared.
+        let size_error = RegexBuilder::new("a").size_limit(0).build().err();
+        Err(if last_error == size_error { TOO_LARGE } else { INVALID }.into())
     }
 
     /// Whether any part of a string matches.

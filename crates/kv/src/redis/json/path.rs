@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use super::{canonical, quote};
-use crate::CommandError;
+use crate::{CommandError, FixedLimit};
 
 const PATH_BYTES_MAX: usize = 64 << 10;
 /// Bounds the stack of a search. Each step and each parenthesis counts once while it's open.
@@ -13,7 +13,7 @@ const NESTING_MAX: usize = 256;
 const FILTER_NESTING: usize = 48;
 
 const TOO_COMPLEX: CommandError =
-    CommandError::new("ERR the path is too long or too deeply nested: use a simpler one");
+    FixedLimit::JsonPath.error("ERR the path is too long or too deeply nested: use a simpler one");
 
 #[derive(Debug)]
 pub(crate) struct Path {

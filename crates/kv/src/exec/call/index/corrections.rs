@@ -5,7 +5,7 @@ use pontoon_search::{Analyzed, Corrections, FieldId, Unindexed, printable};
 
 use super::{SCAN_STEPS, StoredIndex, inconsistent, successor};
 use crate::{
-    Call, CommandError, Failure,
+    Call, Failure, FixedLimit,
     data::index::{DUE_LIST, KEY_EXPIRES, REMOVED, RowRecord, Status},
     store::layout::head_key,
 };
@@ -124,9 +124,7 @@ impl Collector<'_> {
             None => "catching up with deleted or expired data".to_owned(),
         };
         let name = printable(&self.index.definition.name);
-        Err(CommandError::from(format!(
-            "LOADING not executed: index '{name}' is {activity}; try again later"
-        ))
-        .into())
+        let text = format!("LOADING not executed: index '{name}' is {activity}; try again later");
+        Err(FixedLimit::IndexBacklog.error_from(text).into())
     }
 }

@@ -7,7 +7,7 @@ use pontoon_search::Schema;
 
 use super::{NAME_BYTES_MAX, PARSE_ELEMENTS, StoredIndex, background};
 use crate::{
-    Call, ClusterTime, CommandError, Encoding, Failure,
+    Call, ClusterTime, CommandError, Encoding, Failure, FixedLimit,
     data::index::{Definition, IndexId, IndexState, decode},
     redis::slot::ScanPosition,
     store::layout::position_key,
@@ -31,10 +31,8 @@ const RETIRED_MAX: usize = 4;
 const RETIRED_KEYS_MIN: u64 = 100;
 
 const NAME_TOO_LONG: CommandError =
-    CommandError::new("ERR not executed: index names and aliases are limited to 256 bytes");
-const CATALOG_FULL: CommandError = CommandError::new(
-    "ERR not executed: a shard is limited to 512 indexes and 512 KiB of definitions; drop some indexes or aliases",
-);
+    FixedLimit::IndexNameBytes.error("ERR not executed: index names and aliases are limited to 256 bytes");
+const CATALOG_FULL: CommandError = FixedLimit::Indexes.error("ERR not executed: a shard is limited to 512 indexes and 512 KiB of definitions; drop some indexes or aliases");
 
 impl StoredIndex {
     /// Creates an index under a name that is free, or revives an identical retired one.
