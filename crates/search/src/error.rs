@@ -18,9 +18,6 @@ pub enum Error {
     /// A document can't be indexed for this reason. The write that stores it still succeeds.
     #[error("{0}")]
     Unindexable(String),
-    /// A valid document exceeds a limit of rows, which the text names.
-    #[error("{0}")]
-    TooLarge(String),
     /// A stored row can't be decoded.
     #[error("an index record is corrupt")]
     Corrupt,

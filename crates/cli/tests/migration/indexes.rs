@@ -2,7 +2,7 @@
 
 use super::{
     data::run,
-    encode::{commands, file},
+    encode::{commands, counted, file, key, string},
     import_files::{expect, import},
     pontoon, start_cluster,
 };
@@ -76,4 +76,24 @@ fn indexes_in_an_unknown_encoding_are_reported() {
         let bytes = file("REDIS0014", std::slice::from_ref(&records));
         import(&cluster, &bytes, &["--check"]).expect(0, &["unknown encoding", "the rest fits: 2 keys"]);
     }
+}
+
+#[test]
+fn a_document_with_too_many_terms_is_reported_and_imported() {
+    let cluster = start_cluster();
+    let terms: String = (0..66_000).map(|number| format!("{number},")).collect();
+    let hash = |name, field| key(4, name, &counted(1, |_| [string(field), string(&terms)].concat()));
+    let records = [SAVED[9..SAVED.len() - 9].to_vec(), hash("large", "t"), hash("harmless", "other")];
+    let snapshot = file("REDIS0012", &records);
+    let log = commands(&format!(
+        "FT._CREATEIFNX plain SCHEMA t TAG; HSET large t {terms}; HSET harmless u {terms}"
+    ));
+    let report =
+        ["\"large\" will be stored, but left out of index \"plain\": More than 65536", "the rest fits"];
+    for bytes in [&snapshot, &log] {
+        let ended = import(&cluster, bytes, &["--check"]);
+        assert!(!ended.expect(0, &report).text().contains("harmless"));
+    }
+    import(&cluster, &log, &[]).expect(0, &report[..1]);
+    expect(&cluster, &[("HINCRBY large views 1", "1"), ("FT.SEARCH plain * NOCONTENT", "1 harmless")]);
 }

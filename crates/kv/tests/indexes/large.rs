@@ -2,10 +2,14 @@
 
 use super::*;
 
-const TOO_LARGE: &str = "ERR not executed: the document is too large for index 'i': More than 16384";
+const TERMS_MAX: usize = 65_536;
+
+fn numbers(first: usize, count: usize) -> String {
+    (first..first + count).map(|number| format!("{number},")).collect()
+}
 
 fn table() -> String {
-    format!("'{}'", (0..17_000).map(|number| format!("{number},")).collect::<String>())
+    numbers(0, TERMS_MAX + 1)
 }
 
 #[track_caller]
@@ -16,17 +20,31 @@ fn assert_succeeds(group: &mut Group, line: &str, documents: u64, failures: u64)
 }
 
 #[test]
-fn a_write_that_would_hide_its_document_is_refused() {
-    let mut group = slow_group();
+fn no_document_is_refused_for_its_number_of_terms() {
+    let mut group = Group::new();
     run(&mut group, CREATE);
-    fill(&mut group, 100);
-    run(&mut group, &format!("HSET outside t {}", table()));
-    for line in [&format!("HSET d0 t {}", table()), "RENAME outside d", "RENAME outside d0"] {
-        assert_error(run(&mut group, line), TOO_LARGE);
+    fill(&mut group, 2);
+    // This is how redis-om saves a hash.
+    let save = Command::batch([command("UNLINK d0"), command(&format!("HSET d0 t {}", table()))]);
+    assert_eq!(elements(apply(&mut group, [save])), [1, 1].map(Reply::Integer));
+    for (line, documents, failures) in
+        [("HINCRBY d0 views 1", 1, 1), ("RENAME d0 d1", 0, 1), ("SWAPDB 0 1", 0, 0), ("SWAPDB 0 1", 0, 1)]
+    {
+        assert_succeeds(&mut group, line, documents, failures);
     }
-    assert_eq!((total(&group, "w0"), summary(&group).failures), (1, 0));
-    run(&mut group, "FT.DROPINDEX i");
-    assert_eq!(run(&mut group, "RENAME outside d"), Reply::Ok, "a retired index refuses nothing");
+    let (key, reason) = summary(&group).last_failure.unwrap();
+    assert!(key == "d1" && reason.contains("More than 65536 distinct terms"), "{reason}");
+    assert_succeeds(&mut group, "HSET d1 t short", 1, 0);
+    assert_eq!((total(&group, "short"), group.read("HGET d1 views")), (1, value("1")));
+}
+
+#[test]
+fn the_most_terms_fit_the_default_budgets() {
+    let mut group = Group::new();
+    run(&mut group, &format!("HSET d t {}", numbers(10_000_000_000, TERMS_MAX)));
+    assert_succeeds(&mut group, CREATE, 1, 0);
+    assert_succeeds(&mut group, &format!("HSET d t {}", numbers(20_000_000_000, TERMS_MAX)), 1, 0);
+    assert_eq!(["10000000007", "20000000007"].map(|word| total(&group, word)), [0, 1]);
 }
 
 #[test]
@@ -38,8 +56,9 @@ fn an_older_document_can_still_shrink_and_expire() {
     {
         assert_succeeds(&mut group, line, 0, 1);
     }
-    assert_error(run(&mut group, "HSET d c 1"), TOO_LARGE);
     group.idle(5);
+    assert_eq!(total(&group, "*"), 1);
+    group.idle(2_000);
     assert_eq!((total(&group, "*"), summary(&group).failures), (1, 0));
 }
 
@@ -60,7 +79,12 @@ fn a_document_over_budget_can_be_imported_and_trimmed() {
 
     run(&mut group, &write);
     assert_succeeds(&mut group, &create, 0, 1);
-    assert_succeeds(&mut group, "HDEL a x", 0, 1);
+    let steps = group.machine.steps();
+    assert_succeeds(&mut group, "HINCRBY a x 1", 0, 1);
+    assert!(group.machine.steps() - steps < 1_000);
+    for line in ["RENAME a b", "RENAME b a", "HDEL a x"] {
+        assert_succeeds(&mut group, line, 0, 1);
+    }
     assert!(summary(&group).last_failure.unwrap().1.contains("write-steps-max"));
     let replies = elements(apply(&mut group, [Command::batch(["HDEL a t", "FT.SEARCH i *"].map(command))]));
     assert!(matches!(&replies[1], Reply::Table(table) if table.total == 1), "{replies:?}");

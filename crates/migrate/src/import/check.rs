@@ -1,6 +1,7 @@
 //! Validates all input before the first write, reporting corrupt, unsupported and oversized data.
 
 mod definitions;
+mod documents;
 mod dry_run;
 mod fit;
 mod indexes;
@@ -294,7 +295,7 @@ impl Checker<'_> {
         value_type: u8,
         version: Version,
     ) -> Result<(), Fault> {
-        let (database, mut value) = (self.place.database, Inspection::default());
+        let (database, start, mut value) = (self.place.database, input.offset, Inspection::default());
         self.place.key = Some(key.clone());
         rdb::read_value(input, value_type, version, &mut |input, part| {
             value.add(&part);
@@ -326,6 +327,10 @@ impl Checker<'_> {
             self.refuse(fit::advice(LimitExceeded::Key { bytes: key.len(), max }));
         } else if value.is_bitmap() {
             self.warn("the string is too long to be read or set at once, and is stored as a bitmap");
+        } else {
+            let name = key.clone();
+            let key = values::Key { database, name, value_type, version, expiry_ms: None, replaces: false };
+            self.document_in_snapshot(input, start, &key, measure)?;
         }
         let hash =
             CRC64.checksum(&[&database.to_le_bytes()[..], &(key.len() as u64).to_le_bytes(), &key].concat());
@@ -389,6 +394,8 @@ impl Checker<'_> {
             } else if operation.words[0].get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"flush")) {
                 // A flush drops indexes, so that their names can be used again.
                 let _ = self.dry_run.execute(operation.database, &operation.words);
+            } else {
+                self.document_in_command(operation);
             }
             Ok(())
         });

@@ -50,7 +50,7 @@ pub(crate) struct Measure {
     pub(crate) type_name: &'static str,
     /// About the number of elements.
     pub(crate) weight: u64,
-    bytes: u64,
+    pub(crate) bytes: u64,
     /// Length of the longest string or entry.
     pub(crate) longest: u64,
     /// A description, if Pontoon lacks the type.

@@ -13,10 +13,13 @@ use crate::{
     parse_number, printable,
 };
 
-/// Maximum number of postings of a document.
-pub const TERMS_MAX: usize = 16_384;
-/// Maximum size of a row without its key, and of the text of one field.
-pub const ROW_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of postings of a document. Replacing all of them must fit the default budget of a
+/// write, and adding them must fit the memory of a backfill.
+pub const TERMS_MAX: usize = 65_536;
+/// Maximum size of a row without its key. Both share a record of at most 3 MiB.
+pub const ROW_BYTES_MAX: usize = 1_920 << 10;
+/// Maximum size of the text of one field.
+const TEXT_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of words, tags or numbers in one field, including repetitions.
 const TOKENS_MAX: usize = 1 << 17;
 /// Elements for collecting, sorting and encoding a token.
@@ -39,8 +42,7 @@ impl Row {
     ///
     /// # Errors
     ///
-    /// [`Error::Unindexable`] if a value doesn't suit its field, and [`Error::TooLarge`] if the
-    /// document exceeds a limit.
+    /// [`Error::Unindexable`] if a value doesn't suit its field, or the document exceeds a limit.
     pub fn build(
         schema: &Schema,
         key: &[u8],
@@ -136,7 +138,7 @@ impl Analyzer<'_> {
         for item in value.items() {
             if let (Value::String(text), None) = (item, self.field.vector()) {
                 bytes += if self.field.no_index { 0 } else { text.len().max(1) };
-                check_limit(self.field, bytes, ROW_BYTES_MAX, "bytes")?;
+                check_limit(self.field, bytes, TEXT_BYTES_MAX, "bytes")?;
                 self.meter.spend(text.len() as u64 / 2)?;
             }
             self.add_item(item)?;
@@ -285,7 +287,7 @@ fn check_limit(field: &Field, count: usize, max: usize, unit: &str) -> Result<()
     if count <= max {
         return Ok(());
     }
-    Err(Error::TooLarge(format!("More than {max} {unit} (field `{}`)", printable(&field.name))))
+    Err(failure(field, format_args!("More than {max} {unit}")))
 }
 
 fn failure(field: &Field, reason: impl Display) -> Error {

@@ -48,12 +48,12 @@ fn one_bad_value_makes_the_document_unindexable() {
 fn only_indexed_content_counts_toward_the_limits_of_a_row() {
     let distinct: String = (0..=TERMS_MAX).map(|number| format!("{number:05},")).collect();
     for (field, text, reason) in [
-        ("TAG", distinct, "16384 distinct terms"),
+        ("TAG", distinct, "65536 distinct terms"),
         ("TAG INDEXEMPTY", ",".repeat(1 << 17), "131072 terms"),
         ("TEXT", " ".repeat((1 << 20) + 1), "1048576 bytes"),
     ] {
         let result = build(&schema(&format!("SCHEMA f {field}")), &[string(&text)]);
-        assert!(matches!(&result, Err(Error::TooLarge(text)) if text.contains(reason)), "{result:?}");
+        assert!(matches!(&result, Err(Error::Unindexable(text)) if text.contains(reason)), "{result:?}");
         build(&schema(&format!("SCHEMA f {field} NOINDEX")), &[string(&text)]).unwrap();
     }
 }

@@ -82,7 +82,7 @@ impl StoredIndex {
                     let mut meter = RowMeter { call, failure: None };
                     match Row::build(&self.definition.schema, key, &values, old, &mut meter) {
                         Ok(analyzed) => Ok(analyzed),
-                        Err(reason @ (Error::Unindexable(_) | Error::TooLarge(_))) => Err(reason),
+                        Err(reason @ Error::Unindexable(_)) => Err(reason),
                         Err(error) => return Err(meter.failure.unwrap_or_else(|| search_failure(error))),
                     }
                 }

@@ -22,6 +22,8 @@ pub struct IndexSummary {
     pub name: Bytes,
     /// The index's other names, oldest first.
     pub aliases: Vec<Bytes>,
+    /// The prefixes of the keys that the index covers. An empty one covers all keys.
+    pub prefixes: Vec<Bytes>,
     /// The arguments after the name with which `FT.CREATE` would create the same index, without
     /// `SKIPINITIALSCAN`, which would leave it empty.
     pub arguments: Vec<Bytes>,
@@ -94,6 +96,7 @@ impl StoredIndex {
             name: definition.name.clone(),
             aliases: definition.aliases.clone(),
             arguments: schema.arguments(),
+            prefixes: schema.prefixes,
             documents: state.totals.documents,
             last_id: state.last_id,
             bytes: state.totals.bytes,

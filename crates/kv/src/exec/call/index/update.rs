@@ -1,11 +1,11 @@
 //! Index maintenance: compares a document with its row, and writes the difference.
 
 use bytes::Bytes;
-use pontoon_search::{Analyzed, Change, Error, FieldId, Row, list, printable};
+use pontoon_search::{Analyzed, Change, FieldId, Row, list};
 
 use super::{StoredIndex, analysis::Analysis, background::WEIGHT_MAX, inconsistent, search_failure};
 use crate::{
-    Call, CommandError, Encoding, Failure, StoreError,
+    Call, Encoding, Failure, StoreError,
     data::{
         collection::PostingList,
         index::{
@@ -14,7 +14,7 @@ use crate::{
         },
         record::{Chunked, Head},
     },
-    exec::spec::{Categories, DENYOOM},
+    exec::spec::DENYOOM,
 };
 
 /// Size that a document counts for, besides its key, row, postings and vectors.
@@ -27,14 +27,6 @@ const POSTING_ELEMENTS: u64 = 4;
 const PURGED_AT_ONCE: usize = 512;
 /// Size from which indexing a document might exceed the limits of a write.
 const LARGE_BYTES: u64 = 128 << 10;
-
-/// What happens if a valid document exceeds the limits of a row.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Oversize {
-    Refuse,
-    /// The document is stored, and counts as an indexing failure.
-    Report,
-}
 
 type Vectors = Vec<(FieldId, Chunked)>;
 
@@ -116,13 +108,12 @@ impl StoredIndex {
         old: Option<DocumentRecord>,
     ) -> Result<(), Failure> {
         let head = self.document(call, store_key, key)?;
-        let new =
-            head.map(|head| self.index_document(call, key, &head, old, Oversize::Report)).transpose()?;
+        let new = head.map(|head| self.index_document(call, key, &head, old)).transpose()?;
         self.replace_document(call, store_key, old, new)
     }
 
-    /// Makes the index reflect a write. Only a client that adds data can be refused for its size,
-    /// so that imports never get stuck, and a document that is too large can always be trimmed.
+    /// Makes the index reflect a write. Only a client that adds data can run out of budget here, so
+    /// imports never get stuck, and an unindexed document can always be changed or moved.
     fn apply(&mut self, call: &mut Call, change: &DocumentChange) -> Result<(), Failure> {
         let DocumentChange { store_key, key, kind, old_bytes, .. } = change;
         let old = self.document_record(call, store_key)?;
@@ -130,9 +121,7 @@ impl StoredIndex {
             return self.replace_document(call, store_key, old, None);
         };
         let bytes = document_bytes(&head);
-        // `HEXPIRE` adds a few bytes but no data, whereas `RENAME` brings a whole new document.
-        let may_add = call.spec().has(DENYOOM) || call.spec().categories().contains(Categories::KEYSPACE);
-        let adds_data = may_add && *kind != ChangeKind::Expiry && bytes >= *old_bytes;
+        let adds_data = call.spec().has(DENYOOM) && bytes >= *old_bytes;
         let may_exceed_budget = match old.map(|old| old.status) {
             Some(Status::OverBudget) => true,
             Some(Status::Indexed) if !call.is_imported() => false,
@@ -140,15 +129,17 @@ impl StoredIndex {
         };
         let new = match old {
             Some(old) if *kind == ChangeKind::Expiry => old,
+            // Trying again would waste a whole budget on each write, such as an `HINCRBY`.
+            Some(old) if old.status == Status::OverBudget && adds_data && *kind == ChangeKind::Value => old,
             _ if adds_data && self.definition.is_live() && !call.is_imported() => {
-                self.index_document(call, key, &head, old, Oversize::Refuse)?
+                self.index_document(call, key, &head, old)?
             }
             _ if may_exceed_budget => {
                 call.log().indexes.debts.insert(self.id(), WEIGHT_MAX);
                 let record = old.unwrap_or_else(|| self.write_unindexed(call, key, Status::OverBudget));
                 DocumentRecord { field_expiry: Some(DEFERRED), ..record }
             }
-            _ => self.index_document(call, key, &head, old, Oversize::Report)?,
+            _ => self.index_document(call, key, &head, old)?,
         };
         self.replace_document(call, store_key, old, Some(DocumentRecord { end: head.end(), ..new }))
     }
@@ -160,7 +151,6 @@ impl StoredIndex {
         key: &[u8],
         head: &Head,
         old: Option<DocumentRecord>,
-        oversize: Oversize,
     ) -> Result<DocumentRecord, Failure> {
         let start_weight = call.log().usage.weight();
         let old_id = old.filter(|old| old.status == Status::Indexed).map(|old| old.id);
@@ -173,14 +163,6 @@ impl StoredIndex {
                 let bytes =
                     self.write_row(call, record.id, old_row, vectors.unwrap_or_default(), analyzed)?;
                 DocumentRecord { length, bytes: record.bytes + bytes, ..record }
-            }
-            Err(Error::TooLarge(reason)) if oversize == Oversize::Refuse => {
-                let name = printable(&self.definition.name);
-                let text = format!(
-                    "ERR not executed: the document is too large for index '{name}': {reason}; split it, or \
-                     move the text to a field that isn't indexed"
-                );
-                return Err(CommandError::from(text).into());
             }
             Err(reason) => self.write_failure(call, key, Status::Invalid, reason.to_string()),
         };
