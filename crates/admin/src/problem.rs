@@ -114,6 +114,8 @@ pub enum Cause {
     FillingDisk,
     /// A database is refusing writes because of its size limit.
     DatabaseFull,
+    /// A search index is being built, which delays writes.
+    Backfill,
     /// A search index lacks documents that can't be indexed.
     IndexingFailures,
     /// A search index was disabled because its records are corrupt.

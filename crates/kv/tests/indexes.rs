@@ -2,6 +2,7 @@
 
 mod costs;
 mod large;
+mod pacing;
 mod random;
 mod scan;
 
@@ -57,10 +58,10 @@ fn fill(group: &mut Group, documents: usize) {
     }
 }
 
-/// Applies empty entries for as long as an idle leader would.
+/// Applies empty entries for as long as an idle leader would, including after a short rest.
 fn settle(group: &mut Group) {
     for _ in 0..10_000 {
-        if !group.machine.has_work() {
+        if group.machine.next_work().is_none_or(|next| next.0 > group.clock + 5_000) {
             return verify(group.machine.store()).unwrap();
         }
         group.clock += 100;

@@ -72,6 +72,8 @@ pub(crate) struct IndexState {
     /// During the backfill of an `FT.ALTER`, the number of fields that every row already has. Zero
     /// during the first backfill.
     pub(crate) complete_fields: u64,
+    /// The end of the latest rest, with which background work has made up for a costly document.
+    pub(crate) rest_end: ClusterTime,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -283,10 +285,13 @@ impl Encoding for IndexState {
         if self.is_backfilling() {
             put_varint(out, self.complete_fields);
         }
+        if self.rest_end.0 > 0 {
+            put_varint(out, self.rest_end.0);
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<IndexState, DecodeError> {
-        let state = IndexState {
+        let mut state = IndexState {
             is_corrupt: from.bool("is corrupt")?,
             last_id: read_counter(from)?,
             totals: Totals {
@@ -298,9 +303,15 @@ impl Encoding for IndexState {
             },
             visited: read_counter(from)?,
             backfill: from.bytes()?,
-            complete_fields: 0,
+            ..IndexState::default()
         };
-        Ok(IndexState { complete_fields: if state.is_backfilling() { from.varint()? } else { 0 }, ..state })
+        if state.is_backfilling() {
+            state.complete_fields = from.varint()?;
+        }
+        if from.remaining() > 0 {
+            state.rest_end = read_time(from)?.ok_or(DecodeError::Invalid("a time of 0 must be omitted"))?;
+        }
+        Ok(state)
     }
 }
 

@@ -74,6 +74,7 @@ impl Case<'_> {
         found.extend(self.archive.into_iter().flat_map(ArchiveState::problems));
         found.extend(divergence::problems(self));
         found.extend(databases::problems(self));
+        found.extend(databases::backfill(self));
         if let Some(latest) = self.frames.last() {
             found.extend(of_cluster(self, latest));
             found.extend(limits::refusals(self));

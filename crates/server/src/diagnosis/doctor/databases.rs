@@ -82,6 +82,21 @@ fn small_disk(case: &Case) -> Option<Problem> {
         .then(|| Problem::new(Cause::SmallDisk, sentence, case.pontoon("config")).of(server))
 }
 
+/// Reports the backfill that is furthest from its end. This rule applies even if the server isn't
+/// keeping up, because the backfill may be the reason.
+pub(super) fn backfill(case: &Case) -> Option<Problem> {
+    let running = || case.indexes.iter().filter_map(|index| Some((index.backfill_percent?, index)));
+    let (percent, IndexStatus { database, name, .. }) = running().min_by_key(|(percent, _)| *percent)?;
+    let mut sentence = format!(
+        "Index \"{name}\" in database {database} is being built ({percent}% done), which can delay writes. \
+         Wait for it, or stop it with FT.DROPINDEX."
+    );
+    if let others @ 1.. = running().count() - 1 {
+        sentence += &format!(" Other indexes being built: {others}.");
+    }
+    Some(Problem::new(Cause::Backfill, sentence, format!("redis-cli -u URL -n {database} ft.info NAME")))
+}
+
 /// Reports the index with the most failures. Keys are left to `FT.INFO`, which checks permissions.
 fn indexing_failures(case: &Case) -> Option<Problem> {
     let failing = || case.indexes.iter().filter(|index| index.failures > 0);

@@ -449,6 +449,14 @@ fn indexes_are_reported_for_failures_and_corruption() {
 }
 
 #[test]
+fn a_backfill_is_reported_with_the_name_of_its_index() {
+    let (members, health) = (voters(3), health(&voters(3), |_| {}));
+    let indexes = [IndexStatus { name: "shop".into(), backfill_percent: Some(7), ..IndexStatus::default() }];
+    let problems = Case { indexes: &indexes, ..case(&health, &members, &[]) }.examine();
+    assert!(problems[0].sentence.contains("\"shop\" in database 0 is being built (7% done)"));
+}
+
+#[test]
 fn the_vectors_of_all_indexes_must_fit_into_the_cache() {
     let (members, health) = (voters(3), health(&voters(3), |_| {}));
     let with = |sizes: [u64; 2]| {

@@ -4,6 +4,9 @@
 //! The work is measured by its [weight](crate::data::usage::Usage::weight). Each log entry does a
 //! [`share`] that grows with the elapsed time. In addition, a request that adds to a backlog is
 //! followed by twice its own indexing work, so that writers can't outrun the cleanup.
+//!
+//! A document is indexed in one piece, which can take far more than an entry's share. Its index
+//! then [rests](StoredIndex::rest), so that costly documents get a bounded part of the time.
 
 use std::{mem, sync::Arc};
 
@@ -14,7 +17,7 @@ use super::{
     RECORD_STEPS, RESUMED_SCAN_STEPS, StoredIndex, inconsistent, maintenance_command, store_error, successor,
 };
 use crate::{
-    Call, Failure, Limits, StoreError,
+    Call, ClusterTime, Failure, Limits, StoreError,
     data::{
         index::{
             ChangeKind, DOCUMENT, DUE_LIST, Definition, DocumentRecord, IndexId, REMOVED, STATE, Status,
@@ -39,6 +42,18 @@ const DOCUMENT_MEMORY_MAX: u64 = 128 << 20;
 /// A scan stops at this many records, or at [`SCANNED_BYTES_MAX`].
 const SCANNED_RECORDS_MAX: usize = 128;
 const SCANNED_BYTES_MAX: usize = 1 << 20;
+/// Steps by which a document may overrun its turn without causing a rest.
+const TOLERATED_STEPS: u64 = 1024;
+/// Excess steps that cost a millisecond of rest, which is about eight times their duration.
+const STEPS_PER_REST_MS: u64 = 128;
+
+/// Who pays for a round of work.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Payer {
+    /// The work counts as part of the request that owes it, so only a backfill waits for a rest.
+    Request,
+    Entry,
+}
 
 /// The weight that an entry may spend, `elapsed_ms` after the previous one. An entry with writes
 /// gets less, and no minimum, because its clients are waiting.
@@ -52,7 +67,12 @@ pub(crate) fn share(elapsed_ms: u64, is_empty: bool, limits: &Limits) -> u64 {
 pub(crate) fn after_request(state: &mut Overlay<'_>, limits: &Limits) -> Result<(), StoreError> {
     let debts = mem::take(&mut state.indexes.debts);
     without_limits(state, limits, &mut |call| {
-        take_turns(call, debts.iter().map(|(id, weight)| (*id, *weight)).collect(), WEIGHT_MAX)
+        take_turns(
+            call,
+            debts.iter().map(|(id, weight)| (*id, *weight)).collect(),
+            WEIGHT_MAX,
+            Payer::Request,
+        )
     })
 }
 
@@ -78,7 +98,7 @@ pub(crate) fn after_entry(state: &mut Overlay<'_>, weight: u64, limits: &Limits)
         Ok(())
     })?;
     // Checking the hints differs between replicas, so the prices start afresh in a second call.
-    without_limits(state, limits, &mut |call| take_turns(call, mem::take(&mut busy), weight))
+    without_limits(state, limits, &mut |call| take_turns(call, mem::take(&mut busy), weight, Payer::Entry))
 }
 
 fn without_limits(
@@ -96,7 +116,12 @@ fn without_limits(
 }
 
 /// Gives each index up to its own weight, until `weight_max` is spent. The first turn rotates.
-fn take_turns(call: &mut Call, mut turns: Vec<(IndexId, u64)>, weight_max: u64) -> Result<(), Failure> {
+fn take_turns(
+    call: &mut Call,
+    mut turns: Vec<(IndexId, u64)>,
+    weight_max: u64,
+    payer: Payer,
+) -> Result<(), Failure> {
     let first = call.log().entry.index().0.checked_rem(turns.len() as u64).unwrap_or(0);
     turns.rotate_left(first as usize);
     let round_end = call.log().usage.weight() + weight_max;
@@ -110,7 +135,7 @@ fn take_turns(call: &mut Call, mut turns: Vec<(IndexId, u64)>, weight_max: u64) 
                 call.log().define_index(id, None);
             }
             Some(index) => {
-                StoredIndex::open(call, index)?.maintain(call, |index, call| index.work(call, end))?
+                StoredIndex::open(call, index)?.maintain(call, |index, call| index.work(call, end, payer))?
             }
             None => while free_records(call, id)? && may_continue(call, end) {},
         }
@@ -140,13 +165,15 @@ fn next_work_ms(call: &mut Call, definition: Arc<Definition>) -> Result<Option<u
     let index = StoredIndex::open(call, definition)?;
     let next_ms = if index.state.is_corrupt {
         None
-    } else if index.may_backfill(call) || index.state.totals.removed > 0 {
+    } else if index.state.totals.removed > 0 {
         Some(0)
+    } else if index.may_backfill(call) {
+        Some(index.state.rest_end.0)
     } else {
         match index.first_due(call) {
             // Replicas get here at different times, so this must not disable the index.
             Err(Failure::Store(StoreError::Corrupt(_))) => None,
-            first => first?.map(|due| due.order),
+            first => first?.map(|due| due.order.max(index.state.rest_end.0)),
         }
     };
     Ok(next_ms.into_iter().chain(index.definition.retired_until.map(|until| until.0)).min())
@@ -181,15 +208,41 @@ fn scan_some(call: &mut Call, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Byte
 }
 
 impl StoredIndex {
-    /// Works until `weight_end`. The due list and the backfill both advance, even without weight.
-    fn work(&mut self, call: &mut Call, weight_end: u64) -> Result<(), Failure> {
-        while self.process_due(call)? && may_continue(call, weight_end) {}
-        while self.may_backfill(call) && self.backfill(call, weight_end)? {}
+    /// Works until `weight_end`. Unless the index is resting, the due list and the backfill both
+    /// advance, even without weight.
+    fn work(&mut self, call: &mut Call, weight_end: u64, payer: Payer) -> Result<(), Failure> {
+        // Deciding this first keeps costly documents in the due list from starving the backfill.
+        let is_awake = self.state.rest_end <= call.now();
+        let may_analyze = is_awake || payer == Payer::Request;
+        while self.process_due(call, weight_end, may_analyze)? && may_continue(call, weight_end) {}
+        while is_awake && self.may_backfill(call) && self.backfill(call, weight_end)? {}
         Ok(())
     }
 
+    /// A retired index continues its backfill only if it's revived.
     fn may_backfill(&self, call: &mut Call) -> bool {
-        self.state.is_backfilling() && !call.log().indexes.is_paused
+        self.state.is_backfilling() && self.definition.is_live() && !call.log().indexes.is_paused
+    }
+
+    /// Makes up for the part of a document's `steps` that came after `weight_end`.
+    ///
+    /// The rest grows with the number of resting indexes, which bounds their total share. A common
+    /// rest would do that too, but then one costly index would hold up all others.
+    fn rest(&mut self, call: &mut Call, steps: u64, weight_end: u64) -> Result<(), Failure> {
+        let excess = steps.min(call.log().usage.weight().saturating_sub(weight_end) / STEP_WEIGHT);
+        // During an import, there are no other writers to protect.
+        if excess <= TOLERATED_STEPS || call.log().is_importing {
+            return Ok(());
+        }
+        let others: Vec<_> =
+            call.log().indexes.iter().filter(|other| other.id != self.id()).cloned().collect();
+        let mut resting = 1;
+        for other in others {
+            resting += u64::from(StoredIndex::open(call, other)?.state.rest_end > call.now());
+        }
+        let end = ClusterTime(call.now().0.saturating_add(resting * excess / STEPS_PER_REST_MS));
+        self.state.rest_end = self.state.rest_end.max(end);
+        Ok(())
     }
 
     /// Whether the backfill visits all keys, because the index may not know all of its documents.
@@ -207,19 +260,19 @@ impl StoredIndex {
         Ok(self.postings(call, DUE_LIST, (0, 0), 1)?.pop())
     }
 
-    /// Works on the first document of the due list. Returns false if none is due.
-    fn process_due(&mut self, call: &mut Call) -> Result<bool, Failure> {
+    /// Works on the first document of the due list. Returns false if there is nothing to do yet.
+    fn process_due(&mut self, call: &mut Call, weight_end: u64, may_analyze: bool) -> Result<bool, Failure> {
         match self.first_due(call)? {
             Some(due) if due.order == REMOVED => self.purge(call, due.id, due.value)?,
             _ if self.state.totals.removed > 0 => return Err(inconsistent()),
-            Some(due) if due.order <= call.now().0 => {
+            Some(due) if may_analyze && due.order <= call.now().0 => {
                 let row = self.row_record(call, due.id)?;
                 let store_key = head_key(self.definition.database, row.key());
                 let old = self.document_record(call, &store_key)?;
                 if old.and_then(|old| old.due()) != Some(due) {
                     return Err(inconsistent());
                 }
-                self.update_within_limits(call, &store_key, row.key(), old)?;
+                self.update_within_limits(call, &store_key, row.key(), old, weight_end)?;
             }
             _ => return Ok(false),
         }
@@ -233,7 +286,7 @@ impl StoredIndex {
             self.state.backfill = successor(&store_key);
             self.state.visited += 1;
             if let Some((key, old)) = self.needs_backfill(call, &store_key, record)? {
-                self.update_within_limits(call, &store_key, &key, old)?;
+                self.update_within_limits(call, &store_key, &key, old, weight_end)?;
                 if !may_continue(call, weight_end) {
                     break;
                 }
@@ -292,7 +345,9 @@ impl StoredIndex {
         store_key: &[u8],
         key: &[u8],
         old: Option<DocumentRecord>,
+        weight_end: u64,
     ) -> Result<(), Failure> {
+        let steps_before = call.log().usage.steps;
         let limits = Limits {
             write_memory_max: call.limits.write_memory_max.min(DOCUMENT_MEMORY_MAX),
             ..*call.limits
@@ -300,16 +355,20 @@ impl StoredIndex {
         let (command, mut budget, before) = (call.command, Budget::new(0, true), self.state.clone());
         let savepoint = call.log().open_savepoint();
         let limited = &mut Call::in_log(command, &limits, &mut budget, call.log());
-        let error = match self.update(limited, store_key, key, old) {
-            Err(Failure::Command(error)) => error,
+        match self.update(limited, store_key, key, old) {
+            Err(Failure::Command(error)) => {
+                call.log().undo(savepoint);
+                self.state = before;
+                let failed = self.write_failure(call, key, Status::OverBudget, error.to_string());
+                self.replace_document(call, store_key, old, Some(failed))?;
+            }
             result => {
                 call.log().close_savepoint();
-                return result;
+                result?;
             }
-        };
-        call.log().undo(savepoint);
-        self.state = before;
-        let failed = self.write_failure(call, key, Status::OverBudget, error.to_string());
-        self.replace_document(call, store_key, old, Some(failed))
+        }
+        // Work is counted before it's done, so a failure can count more than the budget.
+        let steps = (call.log().usage.steps - steps_before).min(limits.write_steps_max.into());
+        self.rest(call, steps, weight_end)
     }
 }
