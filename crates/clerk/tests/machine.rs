@@ -176,7 +176,8 @@ fn a_lowered_limit_leaves_an_earlier_attempt_unknown() {
 #[test]
 fn a_permanent_error_ends_the_call() {
     // Each error, and whether it also settles an earlier attempt with an unknown outcome.
-    let recorded = ["NOGROUP", "CORRUPT", "DISKFULLSCRIPT", "ERR not executed"].map(|error| (error, true));
+    let recorded =
+        ["NOGROUP", "CORRUPT", "DISKFULLSCRIPT", "THROTTLED", "ERR not executed"].map(|error| (error, true));
     for (error, settles) in recorded.into_iter().chain([("NEWCODE", false)]) {
         let mut script = Script::with_session();
         script.write(1, "XACK k g 1");

@@ -1,9 +1,9 @@
 //! Operators learn of requests that a limit refuses, even if the application swallows the errors.
 
 use pontoon_kv::Limit;
-use pontoon_resp::Reply;
+use pontoon_resp::{ErrorCode, Reply};
 
-use crate::support::{Cluster, http_get};
+use crate::support::{Cluster, Connection, http_get};
 
 const FLAGS: [&str; 10] = [
     "--key-bytes-max",
@@ -70,4 +70,36 @@ fn the_doctor_suggests_the_command_that_stops_the_refusals() {
     cluster.run(&["config", "value-bytes-max", "16MiB"]).expect(0, &[]);
     assert_eq!(client.ask("SETRANGE k 2000 v"), Reply::Integer(2001));
     cluster.wait_until("the report ends", || !cluster.run(&["doctor"]).text().contains("value-bytes-max"));
+}
+
+#[test]
+fn a_stuck_poller_is_throttled_but_its_neighbors_are_not() {
+    /// Runs a script in which each scan takes about 1/1,000 of the default budget.
+    fn error_of(client: &mut Connection, scans: u32) -> Option<ErrorCode> {
+        let script = "redis.call('INCR', KEYS[1]) for i = 1, ARGV[1] do redis.call('KEYS', 'none*') end";
+        let Reply::Error(error) = client.call(&["EVAL", script, "1", "n", &scans.to_string()]) else {
+            return None;
+        };
+        Some(ErrorCode::of(&error).expect(&error))
+    }
+    let cluster = Cluster::start(3, &["--request-timeout", "1m"]);
+    let follower = cluster.await_leader() % 3 + 1;
+    let [poller, same_user, other_user, other_database] = &mut [(); 4].map(|()| cluster.connect(follower));
+    assert_eq!(other_user.ask("ACL SETUSER other on >secret ~* +@all"), Reply::Ok);
+    assert_eq!(other_user.ask("AUTH other secret"), Reply::Ok);
+    assert_eq!(other_database.ask("SELECT 1"), Reply::Ok);
+
+    for expected in [ErrorCode::Err, ErrorCode::Err, ErrorCode::Throttled] {
+        assert_eq!(error_of(poller, 1_500), Some(expected));
+    }
+    assert_eq!(refusals(&cluster, Limit::WriteSteps), 3);
+    assert_eq!(error_of(poller, 0), None);
+    assert_eq!(error_of(same_user, 200), Some(ErrorCode::Throttled));
+    assert_eq!(error_of(same_user, 50), None);
+    assert_eq!(error_of(other_user, 200), None);
+    assert_eq!(error_of(other_database, 200), None);
+
+    cluster.run_at(follower, &["config", "write-steps-max", "8000000"]).expect(0, &[]);
+    assert_eq!(error_of(poller, 1_500), None);
+    assert_eq!(poller.ask("INCR n"), Reply::Integer(5));
 }

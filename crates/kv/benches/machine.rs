@@ -67,6 +67,7 @@ fn of_server(seq: u64, write_id: Option<WriteId>, command: Command) -> Proposal 
         ack: Seq(seq),
         attempt: 1,
         guard: Guard::None,
+        step_limit: None,
         write_id,
         command,
     }

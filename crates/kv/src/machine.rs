@@ -9,7 +9,6 @@ pub(crate) mod guard;
 pub(crate) mod members;
 pub(crate) mod metadata;
 mod new_cluster;
-mod penalties;
 pub(crate) mod prefetch;
 pub mod proposal;
 pub mod session;
@@ -17,6 +16,7 @@ pub(crate) mod shards;
 pub(crate) mod slow_steps;
 mod space;
 pub(crate) mod split;
+pub(crate) mod step_limit;
 pub(crate) mod system;
 pub(crate) mod verify;
 
@@ -26,10 +26,11 @@ use pontoon_resp::cluster::Moved;
 
 pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::{members_after, shard_of};
-use self::{penalties::Penalties, session::Sessions, slow_steps::SlowSteps};
+use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
     Applied, Audit, ClusterTime, Command, Corruption, Database, Entry, Levels, Limit, Limits, Lookups,
     Members, Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
+    Waste,
     codec::Encoding,
     data::{
         counts::Counts, databases::Databases, expiry::ExpiryIndex, import::Import, index::Catalog,
@@ -76,7 +77,6 @@ pub struct Machine<S> {
     expiry: ExpiryIndex,
     reaper: Reaper,
     slow_steps: SlowSteps,
-    penalties: Penalties,
     arena: Arena,
     observer: Option<Box<dyn Observer>>,
     /// The feature levels that this binary supports.
@@ -90,6 +90,7 @@ pub struct Machine<S> {
     audits: Vec<Audit>,
     cross_slot_writes: Vec<(&'static str, Database)>,
     refusals: Vec<Limit>,
+    waste: Vec<Waste>,
     /// The error from a failed `apply`, after which the in-memory fields are ahead of the store.
     failed: Option<StoreError>,
 }
@@ -122,7 +123,6 @@ impl<S: Store> Machine<S> {
         let expiry = ExpiryIndex::load(&store)?;
         let reaper = Reaper::load(&store)?;
         let slow_steps = SlowSteps::load(&store)?;
-        let penalties = Penalties::load(&store)?;
         Ok(Machine {
             store,
             applied,
@@ -135,7 +135,6 @@ impl<S: Store> Machine<S> {
             expiry,
             reaper,
             slow_steps,
-            penalties,
             arena: Arena::default(),
             observer: None,
             known,
@@ -147,6 +146,7 @@ impl<S: Store> Machine<S> {
             audits: Vec::new(),
             cross_slot_writes: Vec::new(),
             refusals: Vec::new(),
+            waste: Vec::new(),
             failed: None,
         })
     }
@@ -281,6 +281,11 @@ impl<S: Store> Machine<S> {
         &self.refusals
     }
 
+    /// The costly failures among this server's requests in the latest batch.
+    pub fn waste(&self) -> &[Waste] {
+        &self.waste
+    }
+
     /// Total work of the slow writes in the applied entries, for [`Proposer`](crate::Proposer).
     pub fn slow_steps(&self) -> u64 {
         self.slow_steps.total
@@ -410,6 +415,7 @@ impl<S: Store> Machine<S> {
         state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());
         self.cross_slot_writes.clear();
         self.refusals.clear();
+        self.waste.clear();
         let mut applier = EntryApplier {
             applied: &mut self.applied,
             members: &mut self.members,
@@ -423,7 +429,7 @@ impl<S: Store> Machine<S> {
             refusals: &mut self.refusals,
             reaper: &mut self.reaper,
             slow_steps: &mut self.slow_steps,
-            penalties: &mut self.penalties,
+            waste: &mut self.waste,
             state: &mut state,
             is_served,
             known: self.known,

@@ -9,7 +9,7 @@ use pontoon_kv::{
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
-use crate::{common::*, owners::linked};
+use crate::{common::*, owners::linked, step_limits::limited};
 
 const LEVELS: Levels = Levels { lowest: FeatureLevel(2), highest: FeatureLevel(300) };
 
@@ -112,6 +112,7 @@ fn proposals() -> Vec<Proposal> {
         for kind in [WriteKind::Unordered, WriteKind::Ordered { after }, WriteKind::Attempt { after }] {
             let id = WriteId { kind, ..write_id(session, 1, u64::MAX) };
             proposals.push(with_id(session, 2, id, command.clone()));
+            proposals.push(limited(with_id(session, 2, id, command.clone()), u32::MAX));
         }
         proposals.push(server_request(session, 1 << 40, 0, u32::MAX, command));
     }

@@ -120,6 +120,7 @@ fn a_session_never_records_a_miss() {
             ack: seq,
             attempt: 0,
             guard: Guard::None,
+            step_limit: None,
             write_id,
             command,
         };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pontoon_kv::{
     Applied, Change, ClusterTime, Command, Credentials, DiskSpace, Entry, Guard, Index, Members, NodeId,
-    Outcome, Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, WriteId, WriteKind,
+    Outcome, Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, Waste, WriteId, WriteKind,
     registry::CHANGES_METADATA,
 };
 
@@ -16,6 +16,15 @@ use crate::{
 /// Identifies a waiting request. The driver chooses a new ticket for each request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
+
+/// The source of a request, whose earlier failures decide the step limit of a write.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Sender {
+    /// Identifies the client's connection on this server.
+    pub connection: u32,
+    /// The user that the connection is authenticated as.
+    pub user: Principal,
+}
 
 /// A client's request, for [`Input::Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -182,11 +191,14 @@ pub enum Input {
     /// A client's request. Within the request timeout, the replica answers it with
     /// [`Output::Answer`], or hands it to the driver as [`Output::Read`]. Only a proposed
     /// [`Request::Take`] may wait longer, or any proposed request during an [`Input::LongWrite`].
-    Request(Ticket, Request),
+    Request(Ticket, Sender, Request),
     /// The client of this [`Request::Take`] is gone, so the request timeout applies again.
     ClientLeft(Ticket),
     /// All [`Persist`]s up to this number are durable.
     Persisted(u64),
+    /// The [costly failures](pontoon_kv::Machine::waste) in a batch of entries. Report them before
+    /// that batch's [`Input::Applied`].
+    Wasted(Vec<Waste>),
     /// The state machine has applied the entries of [`Output::Apply`] up to `index`.
     Applied {
         /// The last entry applied.

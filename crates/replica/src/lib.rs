@@ -81,7 +81,7 @@
 //! | [`io`] | all inputs and outputs |
 //! | `replica` | the input handlers and the raft-rs ready loop, which connect the modules below |
 //! | `leadership` | election timeouts, and which members are responsive |
-//! | `requests` | this member's pending writes, and writes forwarded by other members |
+//! | `requests` | this member's pending writes and their step limits, and forwarded writes |
 //! | `read_index` | linearizable reads |
 //! | [`reconciler`] | chooses the next membership change |
 //! | [`health`] | probes of links and disks, the health of the group, and when a leader resigns |
@@ -133,7 +133,8 @@ pub use config::{Config, Restored};
 pub use gossip::{Gossip, MetadataGossip, Readiness, Transfer};
 pub use health::{Condition, Fault, Health, MemberHealth, Part, Slowness, StepDownReason};
 pub use io::{
-    Answer, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request, Ticket, Unknown,
+    Answer, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request, Sender, Ticket,
+    Unknown,
 };
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};

@@ -147,9 +147,10 @@ impl Replica {
             Input::LongWrite => self.apply_lag.on_long_write(self.now),
             Input::Listening(listens) => self.commit_notifier.set_own_listening(listens),
             // A request only joins a queue, so raft-rs keeps its election timeout.
-            Input::Request(ticket, request) => return self.on_request(ticket, request),
+            Input::Request(ticket, sender, request) => return self.on_request(ticket, sender, request),
             Input::ClientLeft(ticket) => self.requests.set_needs_outcome(ticket, false),
             Input::Persisted(number) => self.on_persisted(number),
+            Input::Wasted(waste) => self.requests.on_waste(waste, self.now),
             Input::Applied { index, outcomes, next_work, slow_steps } => {
                 self.on_applied(index, outcomes);
                 self.requests.set_slow_steps(slow_steps);

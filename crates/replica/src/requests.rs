@@ -9,26 +9,28 @@
 //! [`Forwarded`] has the proposals of other members until this leader appends them.
 
 mod calls;
+mod delayed_errors;
 mod forwarded;
 mod payloads;
 mod retry_timeout;
 mod server_session;
+mod step_limits;
 mod waiter;
 
 use pontoon_kv::{
     CallId, Change, ClusterId, Command, DiskSpace, Guard, Index, Members, NodeId, Outcome, Proposal,
-    Proposer, Refusal, SessionId, SessionKind, WaitKey, WriteId,
+    Proposer, Refusal, SessionId, SessionKind, WaitKey, Waste, WriteId,
 };
 use raft::eraftpb;
 
 pub(crate) use self::waiter::GiveUp;
 use self::{
-    calls::Calls, forwarded::Forwarded, payloads::Payloads, retry_timeout::RetryTimeout,
-    server_session::ServerSession, waiter::Waiter,
+    calls::Calls, delayed_errors::DelayedErrors, forwarded::Forwarded, payloads::Payloads,
+    retry_timeout::RetryTimeout, server_session::ServerSession, step_limits::StepLimits, waiter::Waiter,
 };
 use crate::{
     Config,
-    io::{Answer, Ticket},
+    io::{Answer, Sender, Ticket},
     seed::CallIds,
 };
 
@@ -36,7 +38,7 @@ pub(crate) type Answers = Vec<(Ticket, Answer)>;
 
 /// Everything that this member has yet to propose, or whose outcome it's waiting for.
 ///
-/// - Each ticket is held by either `session` or `calls`, and is answered exactly once.
+/// - Each ticket is held by `session`, `calls` or `delayed`, and is answered exactly once.
 /// - Every call has an id from `ids`. The call that maintains `session` is queued in `calls`.
 /// - Nothing counts as proposed until raft-rs has accepted its [`Batch`].
 /// - The cluster's initialization is proposed at most once per term.
@@ -44,6 +46,8 @@ pub(crate) type Answers = Vec<(Ticket, Answer)>;
 pub(crate) struct Requests {
     session: ServerSession,
     calls: Calls,
+    delayed: DelayedErrors,
+    pub(crate) step_limits: StepLimits,
     forwarded: Forwarded,
     ids: CallIds,
     /// Set if proposals were dropped. They are proposed again once this index has been applied.
@@ -76,10 +80,11 @@ pub(crate) struct Batch {
 
 impl Requests {
     pub(crate) fn new(config: &Config) -> Requests {
-        let retry_timeout = RetryTimeout::new(config);
         Requests {
-            session: ServerSession::new(retry_timeout),
-            calls: Calls::new(retry_timeout),
+            session: ServerSession::new(config),
+            calls: Calls::new(RetryTimeout::new(config)),
+            delayed: DelayedErrors::default(),
+            step_limits: StepLimits::new(config),
             forwarded: Forwarded::new(config.uncommitted_bytes_max),
             ids: CallIds::new(config),
             repeat_at: None,
@@ -92,7 +97,7 @@ impl Requests {
 
     /// Returns the number of client requests that are waiting for an answer.
     pub(crate) fn len(&self) -> usize {
-        self.session.len() + self.calls.len()
+        self.session.len() + self.calls.len() + self.delayed.len()
     }
 
     /// Returns the total size of the waiting commands.
@@ -122,13 +127,13 @@ impl Requests {
     pub(crate) fn push_command(
         &mut self,
         ticket: Ticket,
+        sender: Sender,
         write_id: Option<WriteId>,
         guard: Guard,
         command: Command,
-        bytes: u64,
         deadline: u64,
     ) {
-        self.session.push(ticket, write_id, guard, command, bytes, deadline);
+        self.session.push(ticket, sender, write_id, guard, command, deadline);
     }
 
     /// Sets whether a command, once proposed, keeps waiting for its outcome past its deadline.
@@ -206,6 +211,7 @@ impl Requests {
         eligible: Eligible,
         disk_space: DiskSpace,
         bootstrap_term: Option<u64>,
+        now: u64,
     ) -> Option<(Vec<eraftpb::Entry>, Batch)> {
         let proposer = Proposer { slow_steps: self.slow_steps, disk_space };
         let mut payloads =
@@ -222,7 +228,8 @@ impl Requests {
             if self.session.has_priority() {
                 payloads.begin_priority_entry();
             }
-            writes = self.session.unproposed().take_while(|proposal| payloads.push(proposal)).count();
+            let proposals = self.session.unproposed(&self.step_limits, now);
+            writes = proposals.take_while(|proposal| payloads.push(proposal)).count();
         }
         if initialized_term.is_none() && calls + writes + self.forwarded.entries().len() == 0 {
             return None;
@@ -295,6 +302,24 @@ impl Requests {
         }
     }
 
+    /// Charges failed writes to their senders. Their outcomes haven't been delivered yet.
+    pub(crate) fn on_waste(&mut self, wastes: Vec<Waste>, now: u64) {
+        for waste in wastes {
+            let Some((origin, waiter)) = self.session.origin(waste.session, waste.seq) else { continue };
+            let until = self.step_limits.on_waste(origin, waste, now);
+            if until > now
+                && let Some(waiter) = waiter
+            {
+                self.delayed.expect(waiter.ticket(), waiter.bytes(), until);
+            }
+        }
+    }
+
+    /// Holds back the errors that [`Requests::on_waste`] has decided to delay.
+    pub(crate) fn hold_errors(&mut self, answers: &mut Answers) {
+        self.delayed.hold(answers);
+    }
+
     pub(crate) fn set_slow_steps(&mut self, slow_steps: u64) {
         self.slow_steps = slow_steps;
     }
@@ -348,6 +373,7 @@ impl Requests {
     pub(crate) fn give_up(&mut self, why: GiveUp, answers: &mut Answers) {
         self.session.give_up(why, answers);
         self.calls.give_up(why, answers);
+        self.delayed.release(|until| why.ends(until), answers);
     }
 
     /// Abandons the old log, because a split has moved this member into a new shard.

@@ -15,4 +15,5 @@ mod slow_writes;
 mod snapshots;
 mod split;
 mod standby;
+mod step_limits;
 mod writes;

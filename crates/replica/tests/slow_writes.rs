@@ -204,7 +204,7 @@ fn a_change_of_settings_gets_through_a_stalled_replica() {
     member.pass(config().request_timeout_ticks);
     let settings = vec![("write-steps-max".into(), "8000000".into())];
     let change = Request::Change(pontoon_kv::Change::Set { settings });
-    member.replica.step(Input::Request(pontoon_replica::Ticket(2), change));
+    member.replica.step(Input::Request(pontoon_replica::Ticket(2), Default::default(), change));
     member.pass(2 * config().request_timeout_ticks);
     member.catch_up();
     assert_eq!(member.machine.limits().write_steps_max, 8_000_000);

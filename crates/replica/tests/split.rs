@@ -115,7 +115,7 @@ impl Pair {
     }
 
     fn request(&mut self, at: usize, text: &str) {
-        self.0[at].replica.step(Input::Request(Ticket(1), Request::Plain(command(text))));
+        self.0[at].replica.step(Input::Request(Ticket(1), Default::default(), Request::Plain(command(text))));
     }
 
     fn pass(&mut self, ticks: u64) {

@@ -81,6 +81,9 @@ codes! {
     DiskFullScript = "DISKFULLSCRIPT",
     /// Not executed: the request would grow a full database. Sessions record this reply.
     OutOfMemory = "OOM",
+    /// Not executed: the write is too long for a sender whose writes keep failing. Sessions record
+    /// this reply.
+    Throttled = "THROTTLED",
     /// Not executed: the value of a key is corrupt.
     Corrupt = "CORRUPT",
     /// The server no longer has the log entry that an archiver needs.

@@ -27,7 +27,7 @@ fn answer_all(server: &Server, reply: Reply) -> Arc<AtomicUsize> {
     let answered = Arc::new(AtomicUsize::new(0));
     let count = answered.clone();
     std::thread::spawn(move || {
-        while let Ok(Event::Requests(requests)) = inbox.recv() {
+        while let Ok(Event::Requests(_, requests)) = inbox.recv() {
             count.fetch_add(requests.len(), Ordering::Relaxed);
             let answer = Answer::Reply(reply.clone());
             core.answer(requests.into_iter().map(|(ticket, _)| (ticket, answer.clone())).collect());

@@ -98,7 +98,7 @@ async fn a_client_that_half_closes_immediately_pops_nothing() {
     client.stream.shutdown().await.expect("half of it can be closed");
     server.answer(look, count(1));
     client.expect_closed().await;
-    assert!(server.inbox.try_iter().all(|event| !matches!(event, pontoon_server::core::Event::Requests(_))));
+    assert!(server.inbox.try_iter().all(|event| !matches!(event, pontoon_server::core::Event::Requests(..))));
 }
 
 /// Otherwise, a `SET` that follows the `INFO` could make the command fail.

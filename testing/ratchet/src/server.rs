@@ -140,6 +140,7 @@ impl Server {
                 ack,
                 attempt: 1,
                 guard: Guard::None,
+                step_limit: None,
                 write_id: None,
                 command,
             });

@@ -43,6 +43,7 @@ mod outputs;
 mod proxy;
 mod queues;
 mod routes;
+mod senders;
 mod shards;
 mod splits;
 mod swarm;
@@ -122,6 +123,8 @@ pub struct Setup {
     pub drift_percent: u64,
     /// Maximum time that a thread may wait for a CPU, in microseconds.
     pub scheduling_us_max: u64,
+    /// The time that the state machine needs for a step, in nanoseconds.
+    pub step_ns: u64,
     /// Whether log writes that need no sync wait for the next write that needs one.
     pub lazy_writes: bool,
     /// Whether the proxy's connections are as good as [`Links::GOOD`]. Otherwise, they stall and
@@ -145,6 +148,7 @@ impl Setup {
             sync_us: (100, 2 * MS),
             drift_percent: 0,
             scheduling_us_max: 30 * MS,
+            step_ns: 0,
             lazy_writes: false,
             steady_proxy_links: false,
         }
@@ -180,6 +184,7 @@ pub struct World {
     listeners: Listeners,
     machines: usize,
     clients: Vec<SimClient>,
+    chosen_senders: senders::ChosenSenders,
     applications: Applications,
     connections: Connections,
     proxy: Option<proxy::Proxy>,
@@ -234,6 +239,7 @@ impl World {
             operator: None,
             machines: setup.servers,
             clients: Vec::new(),
+            chosen_senders: senders::ChosenSenders::default(),
             applications: Applications::default(),
             connections: Connections::default(),
             proxy: None,
@@ -337,6 +343,11 @@ impl World {
     /// If the server is down.
     pub fn sessions(&self, server: Server) -> usize {
         self.nodes[server].running().machine.sessions()
+    }
+
+    /// The steps that a server has executed since it started.
+    pub fn steps(&self, server: Server) -> u64 {
+        self.nodes[server].running().machine.steps()
     }
 
     /// Handles all events until this time, or until a property is violated.

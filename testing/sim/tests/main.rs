@@ -1,5 +1,6 @@
 //! The crate's integration tests, with a module for each subject.
 
+mod aggressors;
 mod auto_pipelining;
 mod divergence;
 mod gray;

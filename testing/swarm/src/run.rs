@@ -64,7 +64,7 @@ pub fn in_parallel<T>(cases: impl Iterator<Item = T> + Send, test: impl Fn(T) + 
 pub fn exceeds_limit(reply: &Reply) -> bool {
     match reply {
         Reply::Error(error) => {
-            error.contains("exceeds maximum allowed size") || error == CommandError::SUSPENDED.text()
+            error.contains("exceeds maximum allowed size") || error == CommandError::THROTTLED.text()
         }
         Reply::Array(replies) => replies.iter().any(exceeds_limit),
         _ => false,
@@ -270,14 +270,30 @@ impl Run {
 
     /// Wraps a command as the session's next request.
     fn proposal(&mut self, command: &Command) -> Proposal {
+        let proposal = self.next_write(command, None);
         self.writes += 1;
-        let (session, seq) = (self.session, Seq(self.writes));
+        proposal
+    }
+
+    /// Executes a write on a copy of the state. Returns its outcome, its steps and the new state's
+    /// hash.
+    pub fn try_write(&self, command: &Command, step_limit: Option<u32>) -> (Outcome, u64, u128) {
+        let mut copy = Machine::open(self.store().clone(), Applied::default()).unwrap();
+        let entry = self.next_entry(&[self.next_write(command, step_limit)]);
+        let (_, outcome) = copy.apply(&[entry]).unwrap().remove(0);
+        verify(copy.store()).unwrap();
+        (outcome, copy.steps(), state_hash(copy.store()).unwrap())
+    }
+
+    fn next_write(&self, command: &Command, step_limit: Option<u32>) -> Proposal {
+        let (session, seq) = (self.session, Seq(self.writes + 1));
         Proposal::Server {
             session,
             seq,
             ack: seq,
             attempt: 1,
             guard: Guard::None,
+            step_limit,
             write_id: None,
             command: command.clone(),
         }
@@ -319,10 +335,14 @@ impl Run {
         reply
     }
 
-    fn apply(&mut self, proposals: &[Proposal]) -> Option<Outcome> {
+    fn next_entry(&self, proposals: &[Proposal]) -> Entry {
         let (index, clock) = (Index(self.log.len() as u64 + 1), ClusterTime(self.clock));
         let data = if proposals.is_empty() { Bytes::new() } else { Proposals::encode(proposals) };
-        let entry = Entry { index, term: Term(1), clock, data };
+        Entry { index, term: Term(1), clock, data }
+    }
+
+    fn apply(&mut self, proposals: &[Proposal]) -> Option<Outcome> {
+        let entry = self.next_entry(proposals);
         let outcomes = self.machine.apply(slice::from_ref(&entry)).unwrap();
         self.log.push(entry);
         verify(self.machine.store()).unwrap();

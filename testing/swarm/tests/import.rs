@@ -59,6 +59,7 @@ fn import(requests: &[Words], clock: ClusterTime) -> (Vec<Reply>, Vec<(Bytes, By
             ack: seq,
             attempt: 1,
             guard: Guard::None,
+            step_limit: None,
             write_id: None,
             command,
         }) {

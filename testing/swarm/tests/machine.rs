@@ -6,7 +6,7 @@ use std::{
 };
 
 use pontoon_kv::{
-    Applied, Command, CommandError, Database, Machine, MemStore, Reply, fuzz::dry_run, registry,
+    Applied, Command, CommandError, Database, Machine, MemStore, Outcome, Reply, fuzz::dry_run, registry,
 };
 use pontoon_swarm::{Run, Shape, Syntax, Target, budgets, in_parallel, seeds};
 
@@ -59,6 +59,30 @@ fn a_write_that_runs_out_of_steps_anywhere_changes_nothing() {
         }
     }
     assert!(cut > 0, "no command ran out of steps");
+}
+
+#[test]
+fn a_step_limit_aborts_a_write_or_makes_no_difference() {
+    let (mut aborted, mut passed) = (0, 0);
+    for seed in seeds(12) {
+        let mut run = Run::new(Shape::draw(seed, Target::Machine));
+        for _ in 0..10 {
+            run.advance();
+            for _ in 0..10 {
+                let command = Command::parse(Database::default(), &run.generator.request().0).unwrap();
+                let unlimited @ (_, steps, _) = &run.try_write(&command, None);
+                let limit = run.generator.rng.within((steps / 2, steps + 1)) as u32;
+                let limited = run.try_write(&command, Some(limit));
+                if limited.0 == Outcome::Reply(CommandError::THROTTLED.into()) {
+                    aborted += 1;
+                } else {
+                    assert_eq!(limited, *unlimited, "{command:?} within {limit} steps");
+                    passed += 1;
+                }
+            }
+        }
+    }
+    assert!(aborted > 0 && passed > 0, "{aborted} writes were aborted, and {passed} passed");
 }
 
 #[test]

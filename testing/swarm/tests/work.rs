@@ -232,6 +232,7 @@ fn filled_machine() -> Machine<MemStore> {
                 ack: seq,
                 attempt: 1,
                 guard: Guard::None,
+                step_limit: None,
                 write_id: None,
                 command,
             },

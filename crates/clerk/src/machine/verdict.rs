@@ -46,7 +46,7 @@ impl Verdict {
             // Errors of commands. The session has recorded them, or no server takes the request.
             Some(
                 Err | WrongType | NoGroup | BusyGroup | BusyKey | NotBusy | Corrupt | DiskFullScript
-                | OutOfMemory | NoPassword | Protocol | ReplyTooLarge | UnknownCommand,
+                | OutOfMemory | Throttled | NoPassword | Protocol | ReplyTooLarge | UnknownCommand,
             ) => Verdict::Rejected(error),
             Some(ReplyLost | Incomplete) => Verdict::ReplyLost(error),
             Some(NoAuth | WrongPass | NeedsTls) => Verdict::AuthFailed(error),

@@ -8,7 +8,7 @@ use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_resp::Reply;
 use pontoon_swarm::{Words, short_or_long};
 
-use super::{MIB, call, check_peak, pipeline, start, take_turn, words};
+use super::{MIB, call, check_peak, end_throttling, pipeline, start, take_turn, words};
 use crate::support::{Connection, proxy::Proxy};
 
 /// A limit: the largest permitted size, part of its error message, and a way to build a request of
@@ -57,6 +57,7 @@ fn check_both_ways(check: impl Fn(&mut Connection)) {
     let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB"]);
     for mut client in [cluster.connect(1), proxy.connect()].into_iter().skip(short_or_long(1, 0)) {
         assert_eq!(client.call(&["FLUSHALL"]), Reply::Ok);
+        end_throttling(&mut client);
         check(&mut client);
         cluster.watchdog.reset();
     }

@@ -30,6 +30,13 @@ fn take_turn() -> MutexGuard<'static, ()> {
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Changes a setting, so that earlier failures don't keep the next write from reaching a limit.
+fn end_throttling(client: &mut Connection) {
+    for sessions_max in [Limits::DEFAULT.sessions_max - 1, Limits::DEFAULT.sessions_max] {
+        assert_eq!(client.call(&["CONFIG", "SET", "sessions-max", &sessions_max.to_string()]), Reply::Ok);
+    }
+}
+
 /// Starts one server with minimal memory and a timeout long enough for slow requests.
 fn start(limits: &Limits) -> Cluster {
     let steps = format!("--write-steps-max={}", limits.write_steps_max);

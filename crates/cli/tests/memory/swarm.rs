@@ -12,7 +12,7 @@ use pontoon_kv::{Command, Database};
 use pontoon_resp::Reply;
 use pontoon_swarm::{Generator, Repetition, Shape, Target, seeds};
 
-use super::{MIB, call, check_peak, pipeline, replay, start, take_turn, words};
+use super::{MIB, call, check_peak, end_throttling, pipeline, replay, start, take_turn, words};
 use crate::support::{Connection, proxy::Proxy};
 
 /// Commands that initialize the keys, and commands that are pushed to a limit.
@@ -47,6 +47,7 @@ fn requests_at_the_limits_are_answered_within_the_memory_limit() {
                 // Together, large requests may exceed the client memory budget. Large replies wait.
                 let is_small = repetition.request_bytes(count) < 4 * MIB;
                 let clients = if is_small && count < 10_000 && proxy.is_none() { 3 } else { 1 };
+                end_throttling(&mut client.connection);
                 send_at_once(&repetition, count, (0..clients).map(|_| connect()));
             }
             println!("    {count} times, with a peak of {} MiB", check_peak(&cluster, &limits));
@@ -63,7 +64,14 @@ fn send_at_once(repetition: &Repetition, count: usize, connections: impl Iterato
         for (number, mut connection) in connections.enumerate() {
             let requests =
                 ["a", "b"].map(|tag| repetition.requests(count, &format!("{number}{tag}"))).concat();
-            scope.spawn(move || pipeline(&mut connection, &requests).iter().for_each(check_reply));
+            scope.spawn(move || {
+                // If the first copies no longer fit, the later ones are throttled.
+                let throttled = Reply::from(pontoon_kv::CommandError::THROTTLED);
+                pipeline(&mut connection, &requests)
+                    .iter()
+                    .filter(|reply| **reply != throttled)
+                    .for_each(check_reply);
+            });
         }
     });
 }
@@ -107,6 +115,7 @@ impl Client {
             return false;
         }
         self.requests += 1;
+        end_throttling(&mut self.connection);
         let before = self.revisions(repetition);
         let requests = repetition.requests(count, &format!("{}-", self.requests));
         match pipeline(&mut self.connection, &requests).pop().expect("there is a request") {

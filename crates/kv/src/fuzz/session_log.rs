@@ -165,6 +165,7 @@ impl<'a> SessionLog<'a> {
                 ack,
                 attempt,
                 guard: Guard::None,
+                step_limit: None,
                 write_id: self.write_id(),
                 command,
             },
@@ -206,6 +207,7 @@ impl<'a> SessionLog<'a> {
             ack: seq,
             attempt: 0,
             guard: Guard::None,
+            step_limit: None,
             write_id: Some(write_id),
             command,
         }

@@ -5,15 +5,14 @@ use std::sync::Arc;
 use super::{
     applying::{Applying, applying},
     guard::{on_full_disks, try_read},
-    penalties::Penalties,
     proposal::Proposals,
     session::{Sessions, Use},
     slow_steps::{SlowSteps, is_slow},
-    space, system,
+    space, step_limit, system,
 };
 use crate::{
     Applied, Change, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limit,
-    Limits, Lookups, Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey,
+    Limits, Lookups, Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, Waste,
     WriteId, WriteKind,
     data::{
         databases::Databases,
@@ -71,7 +70,7 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) refusals: &'a mut Vec<Limit>,
     pub(super) reaper: &'a mut Reaper,
     pub(super) slow_steps: &'a mut SlowSteps,
-    pub(super) penalties: &'a mut Penalties,
+    pub(super) waste: &'a mut Vec<Waste>,
     pub(crate) state: &'a mut Overlay<'s>,
     /// Whether the caller needs the outcomes of the requests in a server's session.
     pub(super) is_served: &'a dyn Fn(SessionId) -> bool,
@@ -125,7 +124,6 @@ impl EntryApplier<'_, '_> {
             now = ClusterTime(now.0 + mutants::clock_ahead_ms());
         }
         self.sessions.expire(now, self.members.limits.session_ttl_ms, self.state);
-        self.penalties.expire(self.state);
         match entry.membership() {
             Some(membership) => self.membership(membership.map_err(|error| unreadable(entry, error))?),
             None if entry.data.is_empty() => {}
@@ -177,9 +175,9 @@ impl EntryApplier<'_, '_> {
             let must_wait = match proposal {
                 _ if self.is_full() => true,
                 // A write that its session refuses anyway isn't worth a trial.
-                Proposal::Server { session, seq, ack, command, .. } if is_late => {
+                Proposal::Server { session, seq, ack, step_limit, command, .. } if is_late => {
                     self.sessions.is_next(*session, *seq, *ack)
-                        && is_slow(command, *self.slow_steps, &self.members.limits, self.state)?
+                        && is_slow(command, *step_limit, *self.slow_steps, &self.members.limits, self.state)?
                 }
                 _ => false,
             };
@@ -229,8 +227,10 @@ impl EntryApplier<'_, '_> {
     #[inline]
     fn write(
         &mut self,
+        request: (SessionId, Seq),
         command: &Command,
         guard: Guard,
+        step_limit: Option<u32>,
         write_id: Option<WriteId>,
         wanted: bool,
     ) -> Result<Outcome, StoreError> {
@@ -245,7 +245,7 @@ impl EntryApplier<'_, '_> {
             _ => None,
         };
         let mut execute = |state: &mut Overlay<'_>| {
-            let outcome = self.penalties.run(command, limits, state, &mut budget, |state, budget| {
+            let run = |state: &mut Overlay<'_>, budget: &mut Budget| {
                 Ok(if let Some(has_room) = has_room {
                     on_full_disks(state, command, has_room, limits, budget)?.map_or(DEFERRED, Outcome::Reply)
                 } else if guard != Guard::None && command.is_read() {
@@ -253,7 +253,17 @@ impl EntryApplier<'_, '_> {
                 } else {
                     Outcome::Reply(execute(state, command, limits, budget)?)
                 })
-            })?;
+            };
+            let steps_before = state.usage.steps;
+            let outcome = match step_limit {
+                Some(steps) => step_limit::enforce(steps, state, &mut budget, run)?,
+                None => run(state, &mut budget)?,
+            };
+            if wanted
+                && let Some(waste) = Waste::of(request, state.usage.steps - steps_before, &budget, limits)
+            {
+                self.waste.push(waste);
+            }
             Ok(if let SlotUse::Unowned(slot) = budget.slots { moved(slot) } else { outcome })
         };
         let outcome = match write_id {
@@ -338,14 +348,14 @@ impl EntryApplier<'_, '_> {
             }
             Proposal::KeepAlive { kind, session, .. } => Ok(self.sessions.keep_alive(session, kind, now)),
             Proposal::Close { kind, session, .. } => Ok(self.sessions.close(session, kind, self.state)),
-            Proposal::Server { session, seq, ack, attempt, guard, write_id, ref command } => {
+            Proposal::Server { session, seq, ack, attempt, guard, step_limit, write_id, ref command } => {
                 if let Err(refusal) = self.sessions.server(Use { session, seq, ack, now }, attempt) {
                     return Ok(Outcome::Refused(refusal));
                 }
                 if guard == Guard::Chained && self.chain != Some((session, seq)) {
                     return Ok(DEFERRED);
                 }
-                let outcome = self.write(command, guard, write_id, wanted);
+                let outcome = self.write((session, seq), command, guard, step_limit, write_id, wanted);
                 if guard != Guard::None && matches!(outcome, Ok(Outcome::Reply(_))) {
                     self.chain = Some((session, Seq(seq.0 + 1)));
                 }
@@ -358,11 +368,7 @@ impl EntryApplier<'_, '_> {
                 Ok(Outcome::Refused(Refusal::Overtaken))
             }
             Proposal::Admin { ref change, .. } => {
-                let limits = self.members.limits;
                 let outcome = system::change(change, self.members, self.users, self.applied, self.state)?;
-                if self.members.limits != limits {
-                    self.penalties.clear(self.state);
-                }
                 if matches!(change, Change::Users { .. } | Change::Adopt { .. }) {
                     self.sessions.close_orphans(self.users, self.state);
                 }

@@ -6,7 +6,7 @@
 //! refused too. A proxy's [session](super::session) enforces this, and other requests are
 //! *chained*.
 
-use super::{execute, space::may_use_reserve};
+use super::{execute, space::may_use_reserve, step_limit::run_within};
 use crate::{
     Command, CommandError, Limits, Reply, StoreError,
     data::overlay::Overlay,
@@ -63,21 +63,16 @@ pub(super) fn try_read(
     limits: &Limits,
     budget: &mut Budget,
 ) -> Result<Option<Reply>, StoreError> {
-    let steps_end = state.usage.steps + TRIAL_STEPS_MAX;
     let withheld = budget.left.saturating_sub(TRIAL_REPLY_BYTES_MAX);
     budget.left -= withheld;
-    budget.trial_steps = Some(TRIAL_STEPS_MAX);
-    let reply = execute(state, read, limits, budget)?;
+    let reply =
+        run_within(TRIAL_STEPS_MAX, state, budget, |state, budget| execute(state, read, limits, budget))?;
     budget.left += withheld;
     let exceeded = || {
         [CommandError::REPLY_TOO_LARGE, CommandError::TOO_MANY_STEPS, CommandError::TOO_MUCH_MEMORY]
             .map(Reply::from)
     };
-    let fits =
-        state.usage.steps <= steps_end && !(matches!(reply, Reply::Error(_)) && exceeded().contains(&reply));
-    // A command counts its work before it does the work.
-    state.usage.steps = state.usage.steps.min(steps_end);
-    Ok(fits.then_some(reply))
+    Ok(reply.filter(|reply| !(matches!(reply, Reply::Error(_)) && exceeded().contains(reply))))
 }
 
 /// Executes a request whose reply a session will store, while the disks are full. If that reply is

@@ -203,6 +203,7 @@ mod tests {
                 ack,
                 attempt: 0,
                 guard: crate::Guard::None,
+                step_limit: None,
                 write_id,
                 command,
             }

@@ -144,6 +144,9 @@ pub enum Proposal {
         attempt: u32,
         /// The condition under which the request is executed.
         guard: Guard,
+        /// A limit below `write-steps-max`, from feature level 2 on. A request that exceeds it is
+        /// undone, and its reply is [`THROTTLED`](crate::CommandError::THROTTLED).
+        step_limit: Option<u32>,
         /// Deduplicates the client's retries, which may have gone to any server.
         write_id: Option<WriteId>,
         /// The command to execute.

@@ -13,7 +13,7 @@
 //! counts. Exempting every skipped request would let a pipeline of slow writes fill the log on its
 //! second attempt.
 
-use super::execute;
+use super::{execute, step_limit::run_within};
 use crate::{
     Command, DecodeError, Limits, Proposer, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
@@ -83,20 +83,21 @@ impl SlowSteps {
 /// the next slow write each time.
 pub(crate) fn is_slow(
     command: &Command,
+    step_limit: Option<u32>,
     slow_steps: SlowSteps,
     limits: &Limits,
     state: &mut Overlay<'_>,
 ) -> Result<bool, StoreError> {
     let steps_max = TRIAL_STEPS + command.bytes() + slow_steps.allowance.min(WRITE_ALLOWANCE_MAX);
-    let (steps_end, savepoint) = (state.usage.steps + steps_max, state.open_savepoint());
+    if step_limit.is_some_and(|limit| u64::from(limit) <= steps_max) {
+        return Ok(false);
+    }
+    let savepoint = state.open_savepoint();
     let mut budget = Budget::new(limits.write_reply_bytes_max(), false);
-    budget.trial_steps = Some(steps_max);
-    let result = execute(state, command, limits, &mut budget);
+    let reply =
+        run_within(steps_max, state, &mut budget, |state, budget| execute(state, command, limits, budget));
     state.undo(savepoint);
-    let is_slow = state.usage.steps > steps_end;
-    // A command counts its work before it does the work.
-    state.usage.steps = state.usage.steps.min(steps_end);
-    result.map(|_| is_slow)
+    Ok(reply?.is_none())
 }
 
 impl Encoding for SlowSteps {

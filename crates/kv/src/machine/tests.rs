@@ -53,6 +53,7 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
                 ack,
                 attempt: 1,
                 guard: Guard::None,
+                step_limit: None,
                 write_id: None,
                 command,
             },
@@ -66,7 +67,16 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
                     sender: Default::default(),
                 });
                 let (session, seq) = (opened.last().copied().unwrap_or(session), Seq(index));
-                Proposal::Server { session, seq, ack: seq, attempt: 1, guard: Guard::None, write_id, command }
+                Proposal::Server {
+                    session,
+                    seq,
+                    ack: seq,
+                    attempt: 1,
+                    guard: Guard::None,
+                    step_limit: None,
+                    write_id,
+                    command,
+                }
             }
         };
         let clock = ClusterTime(index * 50);

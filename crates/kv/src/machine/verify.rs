@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{penalties::Penalties, session::Sessions, slow_steps::SlowSteps, system::calls::LatestCalls};
+use super::{session::Sessions, slow_steps::SlowSteps, system::calls::LatestCalls};
 use crate::{
     Applied, Corruption, Database, Encoding, Levels, Limits, Members, ReadContext, Reader, StoreError, Topic,
     commands::functions::FunctionRecord,
@@ -72,7 +72,6 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
     Users::load(reader)?;
     let databases = Databases::load(reader)?;
     SlowSteps::load(reader)?;
-    Penalties::load(reader)?;
     LatestCalls::load(reader)?;
     Import::is_open_in(reader)?;
     check_functions(reader)?;

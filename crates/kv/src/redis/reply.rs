@@ -80,10 +80,10 @@ impl CommandError {
         "ERR not executed: the request needs too much memory; split it, or raise write-memory-max \
          (to move a large key from Redis, use `pontoon import`)",
     );
-    /// The request keeps failing after a lot of work, so it gets only a small share of the time.
-    pub const SUSPENDED: CommandError = CommandError::new(
-        "ERR not executed: this request is suspended for a while, because it keeps exceeding a limit such as \
-         write-steps-max; send much less at once, or raise the limit that `pontoon doctor` names",
+    /// The request has exceeded the step limit in its proposal.
+    pub const THROTTLED: CommandError = CommandError::new(
+        "THROTTLED not executed: long writes are limited for a while, because this connection or its user keeps \
+         sending writes that fail; send less at once, try again later, or raise the limit that `pontoon doctor` names",
     );
     /// The command would use up the revisions or value ids of its log entry.
     pub const TOO_MANY_CHANGES: CommandError = FixedLimit::Changes

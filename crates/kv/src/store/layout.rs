@@ -76,7 +76,7 @@ pub(crate) const INDEX_DEFINITION: u8 = 0x20;
 pub(crate) const INDEX_NAME: u8 = 0x21;
 pub(crate) const DROPPED_INDEX: u8 = 0x22;
 pub(crate) const BACKFILL_PAUSE: u8 = 0x23;
-pub(crate) const PENALTIES: u8 = 0x24;
+// 0x24 is reserved, because development versions of 0.2.0 may have left a record there.
 pub(crate) const CONSISTENCY: u8 = 0x25;
 
 /// Length of a head record's store key before the user key.

@@ -263,6 +263,7 @@ pub fn with_id(session: SessionId, seq: u64, write_id: WriteId, command: Command
         ack: Seq(1),
         attempt: 1,
         guard: Guard::None,
+        step_limit: None,
         write_id: Some(write_id),
         command,
     }
@@ -285,15 +286,8 @@ pub fn plain(session: SessionId, seq: u64, command: Command) -> Proposal {
 }
 
 pub fn server_request(session: SessionId, seq: u64, ack: u64, attempt: u32, command: Command) -> Proposal {
-    Proposal::Server {
-        session,
-        seq: Seq(seq),
-        ack: Seq(ack),
-        attempt,
-        guard: Guard::None,
-        write_id: None,
-        command,
-    }
+    let (seq, ack, guard) = (Seq(seq), Seq(ack), Guard::None);
+    Proposal::Server { session, seq, ack, attempt, guard, step_limit: None, write_id: None, command }
 }
 
 pub fn opening(kind: SessionKind) -> Proposal {

@@ -35,6 +35,7 @@ impl Replica {
             self.requests.retry(self.now);
         }
         self.leadership.on_tick(self.leads(), self.leader(), self.now);
+        self.requests.step_limits.on_tick(self.now);
         self.time_out();
         self.release_old_views();
     }

@@ -7,7 +7,7 @@ use raft::eraftpb;
 use super::Replica;
 use crate::{
     Message, MessageKind, convert, empty_entries,
-    io::{Answer, NotExecuted, Outage, Read, Request, Ticket},
+    io::{Answer, NotExecuted, Outage, Read, Request, Sender, Ticket},
     requests::Eligible,
 };
 
@@ -39,7 +39,7 @@ impl Replica {
         self.apply_lag.ticks(self.now) > self.config.request_timeout_ticks / 2
     }
 
-    pub(super) fn on_request(&mut self, ticket: Ticket, request: Request) {
+    pub(super) fn on_request(&mut self, ticket: Ticket, sender: Sender, request: Request) {
         self.monitor.on_request();
         if self.requests.is_stopping() {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
@@ -63,7 +63,6 @@ impl Replica {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy)));
             return;
         }
-        let bytes = request.command().map_or(0, Command::bytes);
         let deadline = self.now + self.config.request_timeout_ticks;
         let may_overtake = matches!(request, Request::UnorderedRead { .. });
         let read = |command| Read { ticket, command, deadline, may_overtake };
@@ -88,14 +87,14 @@ impl Replica {
                 return self.read_index.reads.push_recent(committed, read(command));
             }
             Request::Plain(command) | Request::LoggedRead(command) => {
-                return self.requests.push_command(ticket, None, Guard::None, command, bytes, deadline);
+                return self.requests.push_command(ticket, sender, None, Guard::None, command, deadline);
             }
             Request::Guarded(guard, command) => {
-                return self.requests.push_command(ticket, None, guard, command, bytes, deadline);
+                return self.requests.push_command(ticket, sender, None, guard, command, deadline);
             }
             Request::WithId(write_id, command) => {
                 let guard = if command.is_read() { Guard::Trial } else { Guard::None };
-                return self.requests.push_command(ticket, Some(*write_id), guard, command, bytes, deadline);
+                return self.requests.push_command(ticket, sender, Some(*write_id), guard, command, deadline);
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
             Request::Take(_) if self.may_miss_entries() => {
@@ -103,7 +102,7 @@ impl Replica {
                 return self.answers.push((ticket, Answer::NotExecuted(refusal)));
             }
             Request::Take(command) => {
-                self.requests.push_command(ticket, None, Guard::None, command, bytes, deadline);
+                self.requests.push_command(ticket, sender, None, Guard::None, command, deadline);
                 return self.requests.set_needs_outcome(ticket, true);
             }
             Request::OpenSession { random, owner } => {
@@ -130,8 +129,7 @@ impl Replica {
     pub(super) fn on_reads_undecided(&mut self, reads: Vec<(Ticket, Command)>) {
         for (ticket, command) in reads {
             if let Some(deadline) = self.read_index.reads.take_executing(ticket) {
-                let bytes = command.bytes();
-                self.requests.push_command(ticket, None, Guard::None, command, bytes, deadline);
+                self.requests.push_command(ticket, Sender::default(), None, Guard::None, command, deadline);
             }
         }
     }
@@ -187,7 +185,7 @@ impl Replica {
         let bootstrap_term =
             (self.leads() && self.members.cluster.id.is_none()).then_some(self.raft.raft.term);
         let disk_space = self.cluster_space();
-        let next = self.requests.next_batch(&self.config, eligible, disk_space, bootstrap_term);
+        let next = self.requests.next_batch(&self.config, eligible, disk_space, bootstrap_term, self.now);
         let Some((entries, batch)) = next else { return false };
         let accepted = self.hand_to_raft(entries);
         if accepted {
@@ -227,6 +225,7 @@ impl Replica {
         for (key, outcome) in outcomes {
             self.requests.on_outcome(key, outcome, &self.members, self.now, &mut self.answers);
         }
+        self.requests.hold_errors(&mut self.answers);
         self.applied = self.applied.max(index);
         let was_long_write = self.apply_lag.is_in_long_write();
         self.apply_lag.on_progress(self.now, self.applied);

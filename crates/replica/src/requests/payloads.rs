@@ -21,7 +21,7 @@ impl Payloads {
     /// Adds a proposal, or returns false if the entries have reached `bytes_max`. The last proposal
     /// may exceed that limit by any amount. So may a chain, which works only within an entry.
     pub(crate) fn push(&mut self, proposal: &Proposal) -> bool {
-        let is_chained = matches!(proposal, Proposal::Server { guard: Guard::Chained, .. });
+        let is_chained = matches!(proposal, Proposal::Server { guard: Guard::Chained, step_limit: None, .. });
         if self.bytes_left == 0 && !is_chained {
             return false;
         }
@@ -73,6 +73,7 @@ mod tests {
             ack: Seq(1),
             attempt: 0,
             guard: Guard::None,
+            step_limit: None,
             write_id: None,
             command,
         };

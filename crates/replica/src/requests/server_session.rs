@@ -1,11 +1,20 @@
 //! The server's own session, in which it proposes the writes of all its clients.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use pontoon_kv::{CallId, Command, Guard, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind, WriteId};
 
-use super::{Answers, GiveUp, RetryTimeout, Waiter};
-use crate::io::Ticket;
+use super::{
+    Answers, GiveUp, RetryTimeout, Waiter,
+    step_limits::{Origin, StepLimits},
+};
+use crate::{
+    Config,
+    io::{Sender, Ticket},
+};
+
+/// Maximum number of timed-out writes whose origins are remembered.
+const ABANDONED_MAX: usize = 4_096;
 
 /// Writes that wait for their outcomes, in order of arrival.
 ///
@@ -42,19 +51,31 @@ pub(crate) struct ServerSession {
     retry_timeout: RetryTimeout,
     /// Number of attempts that timed out since the last outcome.
     retries: u32,
+    request_timeout_ticks: u64,
+    /// The latest writes that have timed out in the log, by number. Under overload, most writes do,
+    /// and their senders must still be charged if they fail.
+    abandoned: BTreeMap<u64, Origin>,
 }
 
 struct Write {
     /// The write's number in the session. 0: none yet.
     seq: u64,
+    sender: Sender,
     write_id: Option<WriteId>,
     guard: Guard,
     command: Command,
     waiter: Waiter,
 }
 
+impl Write {
+    fn origin(&self, request_timeout_ticks: u64) -> Option<Origin> {
+        let arrived_at = self.waiter.arrived_at(request_timeout_ticks);
+        Origin::of(self.sender, &self.command, self.write_id.is_some(), arrived_at)
+    }
+}
+
 impl ServerSession {
-    pub(crate) fn new(retry_timeout: RetryTimeout) -> ServerSession {
+    pub(crate) fn new(config: &Config) -> ServerSession {
         ServerSession {
             id: None,
             call: None,
@@ -67,8 +88,10 @@ impl ServerSession {
             has_priority: false,
             bytes: 0,
             active_at: 0,
-            retry_timeout,
+            retry_timeout: RetryTimeout::new(config),
             retries: 0,
+            request_timeout_ticks: config.request_timeout_ticks,
+            abandoned: BTreeMap::new(),
         }
     }
 
@@ -112,6 +135,7 @@ impl ServerSession {
             Outcome::Opened(session) => {
                 self.id = Some(*session);
                 self.next_seq = 1;
+                self.abandoned.clear();
                 self.attempt = 0;
                 self.proposed = 0;
                 self.active_at = now;
@@ -124,15 +148,17 @@ impl ServerSession {
     pub(crate) fn push(
         &mut self,
         ticket: Ticket,
+        sender: Sender,
         write_id: Option<WriteId>,
         guard: Guard,
         command: Command,
-        bytes: u64,
         deadline: u64,
     ) {
+        let bytes = command.bytes();
         self.bytes += bytes;
         self.writes.push_back(Write {
             seq: 0,
+            sender,
             write_id,
             guard,
             command,
@@ -154,7 +180,11 @@ impl ServerSession {
 
     /// Returns the next proposals of the present attempt, in order. There are none without a
     /// session.
-    pub(crate) fn unproposed(&mut self) -> impl Iterator<Item = Proposal> + '_ {
+    pub(crate) fn unproposed(
+        &mut self,
+        step_limits: &StepLimits,
+        now: u64,
+    ) -> impl Iterator<Item = Proposal> {
         let session = self.id;
         let from = if session.is_some() { self.proposed } else { self.writes.len() };
         let due = from..self.writes.len().min(self.proposed_max).max(from);
@@ -170,6 +200,7 @@ impl ServerSession {
             ack,
             attempt,
             guard: write.guard,
+            step_limit: step_limits.choose(write.sender, &write.command, now),
             write_id: write.write_id,
             command: write.command.clone(),
         })
@@ -226,6 +257,17 @@ impl ServerSession {
             Outcome::Opened(_) | Outcome::Done => {
                 panic!("a write has a reply or a refusal, not {outcome:?}")
             }
+        }
+    }
+
+    /// Returns the origin of a proposed write, and its waiter unless it has timed out.
+    pub(crate) fn origin(&self, session: SessionId, seq: Seq) -> Option<(Origin, Option<Waiter>)> {
+        if self.id != Some(session) {
+            return None;
+        }
+        match self.position(seq).map(|at| &self.writes[at]) {
+            Some(write) => Some((write.origin(self.request_timeout_ticks)?, Some(write.waiter))),
+            None => Some((*self.abandoned.get(&seq.0)?, None)),
         }
     }
 
@@ -289,189 +331,26 @@ impl ServerSession {
     /// deadline.
     pub(crate) fn give_up(&mut self, why: GiveUp, answers: &mut Answers) {
         let mut proposed = std::mem::take(&mut self.proposed);
-        self.writes.retain(|Write { waiter, .. }| {
+        self.writes.retain(|write @ Write { waiter, .. }| {
             let (ends, was_proposed) = (waiter.must_end(why), proposed > 0);
             proposed = proposed.saturating_sub(1);
             if ends {
                 self.bytes -= waiter.bytes();
                 answers.push(waiter.give_up(why));
+                if waiter.may_be_in_log()
+                    && let Some(origin) = write.origin(self.request_timeout_ticks)
+                {
+                    self.abandoned.insert(write.seq, origin);
+                }
             }
             self.proposed += usize::from(was_proposed && !ends);
             !ends
         });
+        while self.abandoned.len() > ABANDONED_MAX {
+            self.abandoned.pop_first();
+        }
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use pontoon_kv::{GroupId, NodeId, Reply};
-
-    use super::*;
-    use crate::{Answer, Config, Unknown};
-
-    const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
-
-    /// An open session with this many writes. Write 1 times out at tick 100, and write 2 at 200.
-    fn session_with(writes: u64) -> ServerSession {
-        let config = Config::new(GroupId(1), NodeId(1), 7);
-        let mut session = ServerSession::new(RetryTimeout::new(&config));
-        session.on_call_outcome(&Outcome::Opened(SessionId(7)), 0, &mut Vec::new());
-        (1..=writes).for_each(|ticket| push(&mut session, ticket));
-        session
-    }
-
-    fn push(session: &mut ServerSession, ticket: u64) {
-        session.push(Ticket(ticket), None, Guard::None, Command::incrby("k", 1), 1, 100 * ticket);
-    }
-
-    /// Proposes all writes that are due. Returns seq, ack and attempt of each.
-    fn propose(session: &mut ServerSession, now: u64) -> Vec<(u64, u64, u32)> {
-        let proposals = session.unproposed().map(|proposal| match proposal {
-            Proposal::Server { seq, ack, attempt, .. } => (seq.0, ack.0, attempt),
-            other => panic!("{other:?}"),
-        });
-        let proposals: Vec<_> = proposals.collect();
-        session.mark_proposed(proposals.len(), now);
-        proposals
-    }
-
-    fn on_outcome(session: &mut ServerSession, seq: u64, outcome: Outcome, now: u64) -> Answers {
-        let mut answers = Vec::new();
-        session.on_outcome(Seq(seq), outcome, now, &mut answers);
-        answers
-    }
-
-    fn reply() -> Outcome {
-        Outcome::Reply(Reply::Integer(1))
-    }
-
-    fn gap(attempt: u32) -> Outcome {
-        Outcome::Refused(Refusal::Gap { attempt })
-    }
-
-    #[test]
-    fn writes_are_numbered_in_order() {
-        let mut session = session_with(2);
-        assert_eq!(propose(&mut session, 0), [(1, 1, 0), (2, 1, 0)]);
-        assert_eq!(propose(&mut session, 0), []);
-        for seq in [1, 2] {
-            let answer = Answer::Reply(Reply::Integer(1));
-            assert_eq!(on_outcome(&mut session, seq, reply(), 0), [(Ticket(seq), answer)]);
-        }
-        assert_eq!((session.len(), session.bytes()), (0, 0));
-    }
-
-    #[test]
-    fn after_a_gap_all_writes_are_proposed_again_once() {
-        let mut session = session_with(3);
-        propose(&mut session, 0);
-        on_outcome(&mut session, 2, gap(0), 0);
-        on_outcome(&mut session, 3, gap(0), 0);
-        assert_eq!(propose(&mut session, 0), [(1, 1, 1), (2, 1, 1)]);
-        on_outcome(&mut session, 3, gap(0), 0);
-        assert_eq!(propose(&mut session, 0), [], "a gap in an old attempt says nothing about the new one");
-        on_outcome(&mut session, 1, reply(), 0);
-        assert_eq!(propose(&mut session, 0), [(3, 2, 1)]);
-    }
-
-    #[test]
-    fn skipped_writes_cost_a_few_proposals_each() {
-        let (mut session, mut proposals) = (session_with(1_000), 0);
-        while let entry @ [(executed, ..), skipped @ ..] = &propose(&mut session, 0)[..] {
-            proposals += entry.len();
-            on_outcome(&mut session, *executed, reply(), 0);
-            for (seq, _, attempt) in skipped {
-                on_outcome(&mut session, *seq, gap(*attempt), 0);
-            }
-        }
-        assert!(session.len() == 0 && proposals < 4_000, "{proposals}");
-    }
-
-    /// With a shorter timeout, a slow disk would get each write several times, and become even
-    /// slower.
-    #[test]
-    fn a_retry_waits_for_twice_the_latest_latency() {
-        let mut session = session_with(1);
-        propose(&mut session, 0);
-        session.retry(31);
-        assert_eq!(propose(&mut session, 31), []);
-        session.retry(32);
-        assert_eq!(propose(&mut session, 32).len(), 1, "the latency isn't known yet");
-        on_outcome(&mut session, 1, reply(), 50);
-        push(&mut session, 2);
-        propose(&mut session, 50);
-        session.retry(149);
-        assert_eq!(propose(&mut session, 149), []);
-        session.retry(150);
-        assert_eq!(propose(&mut session, 150).len(), 1);
-    }
-
-    /// If calls counted as activity, the server wouldn't keep its own session alive, and the next
-    /// write would find it expired.
-    #[test]
-    fn only_its_own_writes_count_as_activity() {
-        let mut session = session_with(0);
-        session.mark_proposed(0, 50);
-        assert!(session.needs_call(100, 100));
-        push(&mut session, 1);
-        propose(&mut session, 60);
-        assert!(!session.needs_call(159, 100) && session.needs_call(160, 100));
-    }
-
-    /// If a keepalive counted as activity, a lost write might never be proposed again.
-    #[test]
-    fn keepalives_do_not_postpone_a_retry() {
-        let mut session = session_with(1);
-        propose(&mut session, 0);
-        for now in 1..=32 {
-            session.start_call(CALL, 0, now);
-            session.on_call_outcome(&Outcome::Done, now, &mut Vec::new());
-            session.retry(now);
-        }
-        assert_eq!(propose(&mut session, 32), [(1, 1, 1)]);
-    }
-
-    #[test]
-    fn a_write_that_timed_out_is_acknowledged_so_that_it_never_runs() {
-        let (mut session, mut answers) = (session_with(2), Vec::new());
-        propose(&mut session, 0);
-        session.give_up(GiveUp::TimedOut { now: 100 }, &mut answers);
-        assert_eq!(answers, [(Ticket(1), Answer::Unknown(Unknown::TimedOut))]);
-        session.propose_again(101);
-        assert_eq!(propose(&mut session, 101), [(2, 2, 1)]);
-    }
-
-    #[test]
-    fn a_request_ends_at_its_deadline_before_older_ones() {
-        let (mut session, mut answers) = (session_with(1), Vec::new());
-        session.push(Ticket(2), None, Guard::None, Command::get("k"), 1, 50);
-        push(&mut session, 3);
-        propose(&mut session, 0);
-        session.give_up(GiveUp::TimedOut { now: 50 }, &mut answers);
-        assert_eq!(answers, [(Ticket(2), Answer::Unknown(Unknown::TimedOut))]);
-        push(&mut session, 4);
-        assert_eq!((propose(&mut session, 50), session.bytes()), (vec![(4, 1, 0)], 3));
-    }
-
-    #[test]
-    fn writes_of_a_lost_session_continue_in_the_next() {
-        let mut session = session_with(1);
-        propose(&mut session, 0);
-        session.on_snapshot_installed(0);
-        push(&mut session, 2);
-        propose(&mut session, 0);
-        let lost = on_outcome(&mut session, 2, Outcome::Refused(Refusal::SessionUnknown), 0);
-        assert_eq!(lost, [(Ticket(1), Answer::Unknown(Unknown::Missed))], "the snapshot may include it");
-        assert_eq!((propose(&mut session, 0), session.bytes()), (vec![], 1));
-        session.on_call_outcome(&Outcome::Opened(SessionId(8)), 0, &mut Vec::new());
-        assert_eq!(propose(&mut session, 0), [(1, 1, 0)]);
-    }
-
-    #[test]
-    fn a_write_whose_outcome_was_missed_is_unknown() {
-        let mut session = session_with(1);
-        propose(&mut session, 0);
-        let answers = on_outcome(&mut session, 1, Outcome::Refused(Refusal::Stale), 0);
-        assert_eq!(answers, [(Ticket(1), Answer::Unknown(Unknown::Missed))]);
-    }
-}
+mod tests;

@@ -79,6 +79,15 @@ impl Waiter {
         if self.needs_outcome && self.proposed_at.is_some() { u64::MAX } else { self.deadline }
     }
 
+    /// The tick at which the request arrived, given the request timeout.
+    pub(crate) fn arrived_at(&self, timeout_ticks: u64) -> u64 {
+        self.deadline.saturating_sub(timeout_ticks)
+    }
+
+    pub(crate) fn may_be_in_log(&self) -> bool {
+        self.proposed_at.is_some()
+    }
+
     /// Whether the request must be answered now, without its outcome.
     pub(crate) fn must_end(&self, why: GiveUp) -> bool {
         match why {

@@ -93,6 +93,7 @@ pub fn write(session: SessionId, seq: u64, command: Command) -> Proposal {
         ack: Seq(seq),
         attempt: 0,
         guard: Guard::None,
+        step_limit: None,
         write_id: None,
         command,
     }
@@ -210,7 +211,7 @@ impl Script {
     }
 
     pub fn request(&mut self, ticket: u64, request: Request) -> Vec<String> {
-        self.step(Input::Request(Ticket(ticket), request))
+        self.step(Input::Request(Ticket(ticket), Default::default(), request))
     }
 
     /// A plain client's command.
@@ -448,6 +449,7 @@ impl Script {
             let outcomes = self.machine.apply(entries).expect("a state in memory can't fail");
             let (index, next_work) = (self.machine.applied().index, self.machine.next_work());
             let slow_steps = self.machine.slow_steps();
+            self.replica.step(Input::Wasted(self.machine.waste().to_vec()));
             self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
             entries = &entries[entries.partition_point(|entry| entry.index <= index)..];
         }

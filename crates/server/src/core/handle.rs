@@ -20,7 +20,7 @@ use std::{
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
-use pontoon_kv::{Command, Limits, Members, Observer, ReadContext, acl::Users};
+use pontoon_kv::{Command, Limits, Members, Observer, Principal, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Request, Ticket};
 use pontoon_resp::cluster::Pins;
 use tokio::sync::{
@@ -142,7 +142,8 @@ impl CoreHandle {
             // id.
             if wanted.is_none_or(|wanted| Arc::ptr_eq(wanted, reactor)) && reactor.connect(id) {
                 let (reactor, core) = (reactor.clone(), self.clone());
-                return ClientHandle { id, batch: Vec::new(), last_batch_len: 0, reactor, core };
+                let user = Principal::default();
+                return ClientHandle { id, user, batch: Vec::new(), last_batch_len: 0, reactor, core };
             }
         }
     }
@@ -389,6 +390,8 @@ impl CoreHandle {
 /// discarded.
 pub(crate) struct ClientHandle {
     id: u32,
+    /// The user to whom the next batch is attributed.
+    pub(crate) user: Principal,
     /// Requests that aren't submitted yet.
     batch: Vec<(Ticket, Request)>,
     /// Capacity hint for the next batch.
@@ -427,10 +430,12 @@ impl ClientHandle {
             return Ok(());
         }
         self.last_batch_len = self.batch.len();
-        let (refusal, batch) = match self.reactor.try_submit(Event::Requests(mem::take(&mut self.batch))) {
+        let sender = pontoon_replica::Sender { connection: self.id, user: self.user };
+        let event = Event::Requests(sender, mem::take(&mut self.batch));
+        let (refusal, batch) = match self.reactor.try_submit(event) {
             Ok(()) => return Ok(()),
-            Err(TrySendError::Full(Event::Requests(batch))) => (NotExecuted::Busy, batch),
-            Err(TrySendError::Disconnected(Event::Requests(batch))) => (NotExecuted::Stopping, batch),
+            Err(TrySendError::Full(Event::Requests(_, batch))) => (NotExecuted::Busy, batch),
+            Err(TrySendError::Disconnected(Event::Requests(_, batch))) => (NotExecuted::Stopping, batch),
             Err(_) => unreachable!("the inbox returns the event that it refuses"),
         };
         self.release_permits(&batch);

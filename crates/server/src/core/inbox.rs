@@ -28,7 +28,7 @@ use super::{CommittedEntries, InTransit, Turn};
 #[derive(Debug)]
 pub enum Event {
     /// Requests from one connection, in order.
-    Requests(Vec<(Ticket, Request)>),
+    Requests(pontoon_replica::Sender, Vec<(Ticket, Request)>),
     /// Messages from one member, in order, with the shard that the member has named in its
     /// handshake. This server may have left that shard since.
     Messages(Option<ShardId>, Vec<Message>),

@@ -152,6 +152,7 @@ impl CoreBuilder {
             work_since_flush: Duration::ZERO,
             watch: self.apply_watch.clone(),
             follows_long_write: false,
+            exceeded: None,
         };
         let apply = spawner.spawn_worker("pontoon-apply", applier)?;
         let reader = || ReadWorker::new(settings, state.clone(), core());

@@ -8,8 +8,8 @@ use std::{
 
 use crossbeam_channel::Sender;
 use pontoon_kv::{
-    Audit, BATCH_BYTES_MAX, Entry, GroupId, Limits, Machine, Members, NodeId, Outcome, SessionId, Store,
-    StoreError, WaitKey,
+    Audit, BATCH_BYTES_MAX, Entry, GroupId, Limit, Limits, Machine, Members, NodeId, Outcome, SessionId,
+    Store, StoreError, WaitKey, WasteCause,
     consistency::Range,
     snapshot::{Header, SnapshotWriter},
 };
@@ -74,6 +74,8 @@ pub(crate) struct Applier {
     pub(crate) watch: Arc<ApplyWatch>,
     /// Whether the previous batch was a long write.
     pub(crate) follows_long_write: bool,
+    /// The limit that the latest costly failure has exceeded.
+    pub(crate) exceeded: Option<Limit>,
 }
 
 impl Worker for Applier {
@@ -123,6 +125,7 @@ impl Applier {
             for limit in self.machine.refusals() {
                 self.core.metrics().limit_refusals.add(*limit);
             }
+            self.report_waste();
             *self.core.metrics().lookups.lock() += self.machine.take_lookups();
             self.core.corrupt_keys().add(self.machine.take_corruption());
             self.state.disk().run(|| self.core.corrupt_keys().refresh(self.machine.store()))?;
@@ -151,6 +154,22 @@ impl Applier {
             self.core.blocking_submit(Event::Applied { index, outcomes, next_work, slow_steps, bytes });
         }
         Ok(())
+    }
+
+    /// Reports the batch's costly failures to the core. A throttled write counts as a refusal by
+    /// the limit that has led to the throttling, so that `doctor` keeps naming that limit.
+    fn report_waste(&mut self) {
+        let wastes = self.machine.waste();
+        for waste in wastes {
+            match (waste.cause, self.exceeded) {
+                (WasteCause::Failed(limit), _) => self.exceeded = limit,
+                (WasteCause::Throttled, Some(limit)) => self.core.metrics().limit_refusals.add(limit),
+                (WasteCause::Throttled, None) => {}
+            }
+        }
+        if !wastes.is_empty() {
+            self.core.blocking_submit(Input::Wasted(wastes.to_vec()));
+        }
     }
 
     /// Applies as many of the entries as fit into one batch.

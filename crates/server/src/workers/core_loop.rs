@@ -94,7 +94,7 @@ impl CoreLoop for Core {
             && let Ok(event) = self.events.try_recv()
         {
             work += match &event {
-                Event::Requests(requests) => requests.len().min(REQUESTS_PER_EVENT),
+                Event::Requests(_, requests) => requests.len().min(REQUESTS_PER_EVENT),
                 _ => REQUESTS_PER_EVENT,
             };
             self.on_event(event);
@@ -130,11 +130,11 @@ impl Core {
 
     fn on_event(&mut self, event: Event) {
         match event {
-            Event::Requests(requests) => {
+            Event::Requests(sender, requests) => {
                 let mut requests = requests.into_iter();
                 for (ticket, request) in requests.by_ref() {
                     let has_room = self.replica.has_room(&request);
-                    self.replica.step(Input::Request(ticket, request));
+                    self.replica.step(Input::Request(ticket, sender, request));
                     if !has_room {
                         break;
                     }

@@ -120,7 +120,7 @@ impl Server {
         let inbox = self.inbox.clone();
         let event = tokio::task::spawn_blocking(move || inbox.recv_timeout(TIMEOUT)).await.expect("no panic");
         match event.expect("a connection submits something") {
-            Event::Requests(requests) => requests,
+            Event::Requests(_, requests) => requests,
             other => panic!("connections submit requests, not {other:?}"),
         }
     }
@@ -203,7 +203,7 @@ impl Server {
             }
             let mut seq = Seq(1);
             while let Ok(event) = inbox.recv_timeout(TIMEOUT) {
-                let Event::Requests(requests) = event else { continue };
+                let Event::Requests(_, requests) = event else { continue };
                 for (ticket, request) in requests {
                     let (Request::Plain(command)
                     | Request::LoggedRead(command)
@@ -222,6 +222,7 @@ impl Server {
                             ack: seq,
                             attempt: 1,
                             guard: Guard::None,
+                            step_limit: None,
                             write_id: None,
                             command,
                         };
@@ -248,7 +249,7 @@ impl Server {
             loop {
                 let wait = if writes.is_empty() && reads.is_empty() { TIMEOUT } else { Duration::ZERO };
                 match inbox.recv_timeout(wait) {
-                    Ok(Event::Requests(requests)) => {
+                    Ok(Event::Requests(_, requests)) => {
                         let mut is_deferring = false;
                         for (ticket, request) in requests {
                             match request {

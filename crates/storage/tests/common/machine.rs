@@ -32,6 +32,7 @@ impl Session {
                 ack: seq,
                 attempt: 1,
                 guard: Guard::None,
+                step_limit: None,
                 write_id: None,
                 command,
             }

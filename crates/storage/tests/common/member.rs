@@ -67,6 +67,7 @@ impl Member {
             ack: seq,
             attempt: 0,
             guard: Guard::None,
+            step_limit: None,
             write_id: None,
             command,
         }])

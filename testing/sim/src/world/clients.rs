@@ -21,6 +21,7 @@ use super::{
     proxy::OTHER_HOST,
     proxy::describe,
     queues::Worker,
+    senders::CHOSEN_SENDER,
     swarm::SwarmClient,
 };
 use crate::{
@@ -156,6 +157,9 @@ impl World {
         if client == INTRUDER {
             return self.on_intruder_answer(attempt, answer);
         }
+        if client == CHOSEN_SENDER {
+            return self.on_chosen_sender_answer(attempt, answer);
+        }
         if client == ADMINISTRATOR {
             return;
         }
@@ -287,7 +291,8 @@ impl World {
         process.next_ticket += 1;
         if !self.mishandle(server, ticket, waiting, &request) {
             self.nodes[server].process().tickets.insert(ticket, waiting);
-            self.input(server, Input::Request(ticket, request));
+            let sender = self.sender_of(client, attempt, &request);
+            self.input(server, Input::Request(ticket, sender, request));
         }
     }
 

@@ -79,6 +79,8 @@ pub(crate) enum ProcessEvent {
     },
     /// The apply thread finishes the first job in its queue.
     Applied,
+    /// The steps of a batch have taken their time, so the apply thread reports these inputs.
+    Executed(Vec<Input>),
     Read(Vec<(Ticket, Command)>),
     /// The log thread reads entries from the disk.
     ReadLog {

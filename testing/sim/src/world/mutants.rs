@@ -28,7 +28,7 @@ impl World {
     ) -> bool {
         if planted(Mutant::WaiterEnteredLate) {
             self.schedule_in_process(server, 2 * MS, ProcessEvent::Register(ticket, waiting));
-            self.input(server, Input::Request(ticket, request.clone()));
+            self.input(server, Input::Request(ticket, Default::default(), request.clone()));
             return true;
         }
         let process = self.nodes[server].process();
@@ -36,7 +36,10 @@ impl World {
             && let Request::Guarded(_, command) = request
         {
             process.tickets.insert(ticket, waiting);
-            self.input(server, Input::Request(ticket, Request::Guarded(Guard::Trial, command.clone())));
+            self.input(
+                server,
+                Input::Request(ticket, Default::default(), Request::Guarded(Guard::Trial, command.clone())),
+            );
             return true;
         }
         let leads = process.replica.status().role == Role::Leader;
@@ -55,7 +58,7 @@ impl World {
             process.tickets.insert(ticket, waiting);
             process.moves.insert(ticket, destination.clone());
             let pop = Request::Plain(parse(&["LPOP".into(), source.clone()]));
-            self.input(server, Input::Request(ticket, pop));
+            self.input(server, Input::Request(ticket, Default::default(), pop));
             return true;
         }
         false

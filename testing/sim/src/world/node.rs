@@ -368,6 +368,7 @@ impl World {
             ProcessEvent::Write => self.write_log(server),
             ProcessEvent::Written { sync } => self.on_log_written(server, sync),
             ProcessEvent::Applied => self.finish_job(server),
+            ProcessEvent::Executed(inputs) => self.on_executed(server, inputs),
             ProcessEvent::Read(reads) => self.execute(server, reads),
             ProcessEvent::ReadLog { low, high, bytes_max } => self.read_log(server, low, high, bytes_max),
             ProcessEvent::PinView(follower) => self.pin_view(server, follower),

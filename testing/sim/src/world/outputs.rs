@@ -214,6 +214,7 @@ impl World {
             process.jobs.pop_front();
         }
         let protected = ProtectedKeys::of(&process.machine.store().pairs, &process.machine.limits().quotas);
+        let steps_before = process.machine.steps();
         if Rng::new(self.now ^ server as u64).one_in(50) {
             process.scripts = Default::default();
         }
@@ -231,6 +232,8 @@ impl World {
             process.jobs.push_front(Job::Apply(entries));
         }
         let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
+        let took_us = (process.machine.steps() - steps_before) * self.setup.step_ns / 1_000;
+        let waste = process.machine.waste().to_vec();
         let shard = members.slots.shard();
         process.published.try_iter().for_each(|message| self.applications.on_executed(message, shard));
         if let Some(archive) = &mut self.archive
@@ -245,9 +248,26 @@ impl World {
         // A child continues its parent's time as it was at the split's `Commit`.
         self.set_members(server, members);
         self.history.on_clock(shard, clock.0);
-        self.input(server, Input::Applied { index, outcomes, next_work, slow_steps });
+        let inputs = vec![Input::Wasted(waste), Input::Applied { index, outcomes, next_work, slow_steps }];
+        if took_us > 0
+            && let Some(process) = &mut self.nodes[server].process
+        {
+            process.is_applying = true;
+            process.slow_write_since = Some(self.now);
+            self.schedule_in_process(server, took_us, ProcessEvent::Executed(inputs));
+        } else {
+            inputs.into_iter().for_each(|input| self.input(server, input));
+        }
         self.check_consistency(server);
         self.upgrade_if_ready(server);
+    }
+
+    pub(super) fn on_executed(&mut self, server: Server, inputs: Vec<Input>) {
+        let process = self.nodes[server].process();
+        process.is_applying = false;
+        process.slow_write_since = None;
+        inputs.into_iter().for_each(|input| self.input(server, input));
+        self.begin_job(server);
     }
 
     /// Hashes a key range if a round has begun. Unless a run has planted a difference, any

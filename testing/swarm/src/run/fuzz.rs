@@ -33,8 +33,8 @@ use crate::{Rng, Shape, Target, generator::LIBRARY};
 
 /// First byte of the store keys after the applied record and the sessions (`docs/formats.md`).
 const DATA: u8 = 2;
-/// Store keys of the count of slow steps and the penalty table, which both track failed writes.
-const ACCOUNTING: [&[u8]; 2] = [b"\x06\x0c", b"\x06\x24"];
+/// Store key of the count of slow steps, which includes the steps of failed writes.
+const SLOW_STEPS: &[u8] = b"\x06\x0c";
 
 /// The number of commands or Lua library calls that an input generated. Setup and the repetitions
 /// that check a result don't count.
@@ -151,7 +151,7 @@ fn start_with_low_budget() -> Run {
 }
 
 fn is_over_budget(reply: &Reply) -> bool {
-    [CommandError::TOO_MANY_STEPS, CommandError::SUSPENDED].map(Reply::from).contains(reply)
+    *reply == CommandError::TOO_MANY_STEPS.into()
 }
 
 /// Checks that a second replica reaches the same state, and that all garbage can be freed.
@@ -252,6 +252,6 @@ fn data(store: &MemStore) -> Vec<(Bytes, Bytes)> {
         true
     };
     store.scan(&[DATA], &[], &mut collect).expect("a store in memory does not fail");
-    pairs.retain(|(key, _)| !ACCOUNTING.contains(&&key[..]));
+    pairs.retain(|(key, _)| key != SLOW_STEPS);
     pairs
 }

@@ -47,8 +47,10 @@ pub(crate) struct Budget {
     pub(super) memory_end: u64,
     /// Memory that the running commands free when they end, including a script's heap.
     pub(super) working_bytes: u64,
-    /// The reduced step limit, if this is a trial run.
+    /// The reduced step limit, if this is a trial run or the proposal has one.
     pub(crate) trial_steps: Option<u64>,
+    /// Whether the request has exceeded its proposal's step limit.
+    pub(crate) is_throttled: bool,
     /// Steps since the command last reported its progress.
     unreported_steps: u64,
     /// Steps before that report.
@@ -94,6 +96,7 @@ impl Budget {
             memory_end: 0,
             working_bytes: 0,
             trial_steps: None,
+            is_throttled: false,
             unreported_steps: 0,
             reported_steps: 0,
             uncounted_elements: 0,

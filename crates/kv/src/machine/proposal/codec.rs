@@ -13,6 +13,8 @@ use crate::{
 
 /// Set in a proposal's tag if credentials follow the write id.
 const HAS_SENDER: u8 = 0x40;
+/// Set in a proposal's tag if a step limit follows the attempt.
+const HAS_STEP_LIMIT: u8 = 0x80;
 
 impl Encoding for Proposal {
     const NAME: &'static str = "proposal";
@@ -35,7 +37,7 @@ impl Encoding for Proposal {
                 kind.write(out);
                 put_varint(out, session.0);
             }
-            Proposal::Server { session, seq, ack, attempt, guard, write_id, command } => {
+            Proposal::Server { session, seq, ack, attempt, guard, step_limit, write_id, command } => {
                 let kind = match write_id.map(|write_id| write_id.kind) {
                     None => 5,
                     Some(WriteKind::Ordered { .. }) => 7,
@@ -45,6 +47,7 @@ impl Encoding for Proposal {
                 };
                 let has_sender = write_id.is_some_and(|write_id| write_id.sender != Credentials::DEFAULT);
                 let kind = if has_sender { kind | HAS_SENDER } else { kind };
+                let kind = if step_limit.is_some() { kind | HAS_STEP_LIMIT } else { kind };
                 out.push(match guard {
                     Guard::None => kind,
                     Guard::Trial => 0x10 | kind,
@@ -52,6 +55,9 @@ impl Encoding for Proposal {
                 });
                 put_request(out, *session, *seq, *ack);
                 put_varint(out, u64::from(*attempt));
+                if let Some(steps) = step_limit {
+                    put_varint(out, u64::from(*steps));
+                }
                 if let Some(write_id) = write_id {
                     put_write_id(out, write_id);
                 }
@@ -81,13 +87,16 @@ impl Encoding for Proposal {
                 kind: SessionKind::read(from)?,
                 session: SessionId(from.varint()?),
             },
-            tag @ (..0x30 | 0x40..0x70) if let kind @ (5 | 7..=10 | 0x47..=0x4a) = tag & 0x4f => {
+            tag if tag & 0x30 != 0x30
+                && let kind @ (5 | 7..=10 | 0x47..=0x4a) = tag & 0x4f =>
+            {
                 Proposal::Server {
                     session: SessionId(from.varint()?),
                     seq: Seq(from.varint()?),
                     ack: Seq(from.varint()?),
                     attempt: from.varint_u32()?,
                     guard: [Guard::None, Guard::Trial, Guard::Chained][usize::from(tag >> 4 & 3)],
+                    step_limit: if tag & HAS_STEP_LIMIT == 0 { None } else { Some(from.varint_u32()?) },
                     write_id: if kind == 5 { None } else { Some(read_write_id(from, kind)?) },
                     command: Command::read(from)?,
                 }

@@ -73,6 +73,7 @@ impl DryRun {
                 ack: seq,
                 attempt: 0,
                 guard: Guard::None,
+                step_limit: None,
                 write_id: None,
                 command,
             },

@@ -171,6 +171,11 @@ impl Connection<'_> {
 
     /// Submits the batch to the core. Returns false if the core refuses it.
     fn submit(&mut self) -> bool {
+        if self.host.core.has_batch()
+            && let Ok(user) = self.host.state.principal()
+        {
+            self.host.core.user = user;
+        }
         let Err(refusals) = self.host.core.submit() else { return true };
         self.answer(refusals);
         false

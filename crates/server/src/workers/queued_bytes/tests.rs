@@ -102,6 +102,7 @@ async fn the_apply_thread_waits_until_the_core_takes_outcomes() {
         memory_check: MemoryCheck::new(&Settings::new(NodeId(1), directory.path().into())),
         watch: Arc::new(crate::workers::ApplyWatch::new(Arc::default())),
         follows_long_write: false,
+        exceeded: None,
         quota_watch: crate::workers::QuotaWatch::new(Arc::default()),
         work_since_flush: Duration::ZERO,
     };

@@ -1,0 +1,273 @@
+//! Chooses the step limits of this server's proposals, so that writes which keep failing take only
+//! a small share of the time. `docs/design/budgets.md` states the guarantees.
+//!
+//! Wasted steps are repaid by a *rest*, during which the sender has a lower limit. Every write is
+//! still tried, because requests that look alike can differ in cost by any factor.
+
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use pontoon_kv::{
+    Command, Database, FeatureLevel, Limits, Principal, Waste, WasteCause, registry::RUNS_SCRIPT,
+};
+
+use crate::{Config, Sender};
+
+/// The *reduced* limit is this fraction of `write-steps-max`.
+const REDUCED_DIVISOR: u64 = 16;
+/// The *minimal* limit divides this many steps among the known connections, within these bounds.
+const MINIMAL_STEPS_TOTAL: u64 = 48 << 10;
+const MINIMAL_STEPS_MIN: u64 = 1 << 10;
+const MINIMAL_STEPS_MAX: u64 = 1 << 12;
+/// The minimal limit grows by a step for this many bytes of the request.
+const BYTES_PER_STEP: u64 = 8;
+/// New connections may waste this many steps, or a budget if that is more, on one [`Kind`].
+const NEWCOMER_STEPS: u64 = 1 << 22;
+/// A connection's failures are forgotten once it has had none for this long.
+const MEMORY_MS: u64 = 120_000;
+/// The longest delay of an error, counted from the write's arrival.
+const DELAY_MS_MAX: u64 = 1_500;
+/// A proxy suspects a server after 0.5 to 1.8 s without an answer, depending on its timeout. So a
+/// write in a session waits longer than this only if many connections are failing.
+const SESSION_DELAY_MS: u64 = 400;
+const SESSION_DELAY_MS_PER_CONNECTION: u64 = 15;
+/// Maximum number of remembered connections. The one with the oldest failure makes room.
+const CONNECTIONS_MAX: usize = 4_096;
+
+/// The recent failures of this server's clients. All times are in ticks.
+pub(crate) struct StepLimits {
+    rest_factor: u64,
+    tick_ms: u64,
+    delay_max: u64,
+    limits: Limits,
+    /// Each server knows only its own clients, so it takes an equal part of the tolerated waste.
+    servers: u64,
+    /// The time at which each user will have repaid its waste in a database.
+    users: BTreeMap<(Principal, Database), u64>,
+    /// The time at which each kind will have repaid the reduced attempts of new connections.
+    /// Without this bound, a crowd of pollers causes timeouts, reconnects, and is new again.
+    kinds: BTreeMap<Kind, u64>,
+    connections: BTreeMap<u32, Connection>,
+    /// The number of connections that have a [`Rest`].
+    failing: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Connection {
+    /// The time at which the connection gets its latest error.
+    failed_at: u64,
+    /// Set from the second failure on, which makes the connection *failing*.
+    rest: Option<Rest>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Rest {
+    /// A connection counts as *new* until this is set.
+    minimal_until: Option<u64>,
+    /// Once this is set, it replaces the user's rest. Otherwise a tight loop would take all of its
+    /// user's full attempts.
+    reduced_until: Option<u64>,
+}
+
+impl StepLimits {
+    pub(crate) fn new(config: &Config) -> StepLimits {
+        let tick_ms = config.tick_ms.max(1);
+        StepLimits {
+            rest_factor: config.rest_factor,
+            tick_ms,
+            delay_max: (DELAY_MS_MAX / tick_ms).min(config.request_timeout_ticks / 2),
+            limits: Limits { level: FeatureLevel::FIRST, ..config.limits },
+            servers: 1,
+            users: BTreeMap::new(),
+            kinds: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            failing: 0,
+        }
+    }
+
+    /// Forgets all failures if a setting has changed, because the writes may succeed now.
+    pub(crate) fn configure(&mut self, limits: &Limits, servers: usize) {
+        self.servers = servers.max(1) as u64;
+        if self.limits != *limits {
+            self.limits = *limits;
+            self.users.clear();
+            self.kinds.clear();
+            self.connections.clear();
+            self.failing = 0;
+        }
+    }
+
+    pub(crate) fn on_tick(&mut self, now: u64) {
+        self.users.retain(|_, repaid_at| now < *repaid_at);
+        self.kinds.retain(|_, repaid_at| now < *repaid_at);
+        self.connections.retain(|_, connection| now < connection.failed_at + MEMORY_MS / self.tick_ms);
+        self.failing =
+            self.connections.values().filter(|connection| connection.rest.is_some()).count() as u64;
+    }
+
+    /// Returns the step limit of a write that is proposed now, or `None` for the full budget.
+    #[inline]
+    pub(crate) fn choose(&self, sender: Sender, command: &Command, now: u64) -> Option<u32> {
+        if self.users.is_empty() && self.connections.is_empty() || !command.may_be_throttled() {
+            return None;
+        }
+        let connection = self.connections.get(&sender.connection);
+        let rest = connection.and_then(|connection| connection.rest).unwrap_or_default();
+        if rest.minimal_until.map_or_else(|| self.is_exhausted(sender, command, now), |until| now < until) {
+            let share = (MINIMAL_STEPS_TOTAL / self.crowd()).clamp(MINIMAL_STEPS_MIN, MINIMAL_STEPS_MAX);
+            return Some((share + command.bytes() / BYTES_PER_STEP).min(self.reduced() / 2) as u32);
+        }
+        // A user may owe one full budget, so a single mistake has no consequences.
+        let reduced_until = rest.reduced_until.or_else(|| {
+            let repaid_at = self.users.get(&(sender.user, database_of(command)))?;
+            repaid_at.checked_sub(self.rest(self.full(), self.servers))
+        })?;
+        (now < reduced_until).then_some(self.reduced() as u32)
+    }
+
+    /// Records the failure of a write, and returns the time at which its client may get the error.
+    pub(crate) fn on_waste(&mut self, write: Origin, Waste { steps, cause, .. }: Waste, now: u64) -> u64 {
+        if self.limits.level == FeatureLevel::FIRST {
+            return now;
+        }
+        let earlier = self.connections.get(&write.connection).copied();
+        let rest = earlier.and_then(|earlier| earlier.rest);
+        if steps > self.reduced() && rest.is_none_or(|rest| rest.reduced_until.is_none()) {
+            self.charge_user(write, steps, now);
+        }
+        if steps == self.reduced() && rest.is_none_or(|rest| rest.minimal_until.is_none()) {
+            let added = self.kind_rest(steps);
+            let repaid_at = self.kinds.entry(write.kind).or_default();
+            *repaid_at = now.max(*repaid_at) + added;
+        }
+        self.failing += u64::from(earlier.is_some() && rest.is_none());
+        let rest = earlier.is_some().then(|| self.extend(rest.unwrap_or_default(), steps, cause, now));
+        // The delay counts from the previous error, so it slows only a tight loop.
+        let paced = earlier.map_or(now, |earlier| earlier.failed_at) + self.rest(steps, self.crowd());
+        let failed_at = match cause {
+            WasteCause::Throttled => paced.min(write.arrived_at + self.longest_delay(write)).max(now),
+            WasteCause::Failed(_) => now,
+        };
+        if earlier.is_none()
+            && self.connections.len() == CONNECTIONS_MAX
+            && let Some((&oldest, _)) = self.connections.iter().min_by_key(|(_, other)| other.failed_at)
+        {
+            self.connections.remove(&oldest);
+        }
+        self.connections.insert(write.connection, Connection { failed_at, rest });
+        failed_at
+    }
+
+    /// Whether new connections have used up their reduced attempts for this kind of write.
+    fn is_exhausted(&self, sender: Sender, command: &Command, now: u64) -> bool {
+        let limit = now + self.kind_rest(NEWCOMER_STEPS.max(self.full()));
+        !self.kinds.is_empty()
+            && self.kinds.get(&Kind::of(sender, command)).is_some_and(|repaid_at| *repaid_at > limit)
+    }
+
+    /// A kind rests half as long as others, because its rest can affect innocent connections.
+    fn kind_rest(&self, steps: u64) -> u64 {
+        self.rest(steps / 2, self.servers)
+    }
+
+    fn longest_delay(&self, write: Origin) -> u64 {
+        let session_ms = SESSION_DELAY_MS.max(SESSION_DELAY_MS_PER_CONNECTION * self.crowd());
+        if write.has_session { self.delay_max.min(session_ms / self.tick_ms) } else { self.delay_max }
+    }
+
+    fn charge_user(&mut self, write: Origin, steps: u64, now: u64) {
+        let [added, full] = [steps, self.full()].map(|steps| self.rest(steps, self.servers));
+        let repaid_at = self.users.entry((write.kind.user, write.kind.database)).or_default();
+        *repaid_at = (now.max(*repaid_at) + added).min(now + 2 * full);
+    }
+
+    /// Takes away the limit under which a connection has failed. Failures under lower limits don't
+    /// lengthen that rest, so retrying never postpones the next full attempt.
+    fn extend(&self, mut rest: Rest, steps: u64, cause: WasteCause, now: u64) -> Rest {
+        let ticks = self.rest(steps, self.shares());
+        if steps > self.reduced() {
+            rest.reduced_until = Some(now + ticks);
+        } else if steps == self.reduced() || cause != WasteCause::Throttled {
+            rest.minimal_until = Some(now + ticks);
+        }
+        if cause == WasteCause::Throttled && steps == self.reduced() {
+            rest.reduced_until.get_or_insert(now + self.rest(self.full(), self.shares()));
+        }
+        rest
+    }
+
+    /// The time that repays these steps, for one of `shares` equal senders.
+    fn rest(&self, steps: u64, shares: u64) -> u64 {
+        (steps * self.rest_factor * shares).div_ceil(1_000 * self.tick_ms)
+    }
+
+    fn shares(&self) -> u64 {
+        self.servers * self.failing.max(1)
+    }
+
+    /// Like `shares`, but also counts the connections that have failed only once.
+    fn crowd(&self) -> u64 {
+        self.servers * self.connections.len().max(1) as u64
+    }
+
+    fn full(&self) -> u64 {
+        self.limits.write_steps_max.into()
+    }
+
+    fn reduced(&self) -> u64 {
+        self.full() / REDUCED_DIVISOR
+    }
+}
+
+/// Where and when a write was sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Origin {
+    connection: u32,
+    kind: Kind,
+    has_session: bool,
+    arrived_at: u64,
+}
+
+impl Origin {
+    /// Returns `None` for an exempt command, whose failures don't count either.
+    pub(crate) fn of(
+        sender: Sender,
+        command: &Command,
+        has_session: bool,
+        arrived_at: u64,
+    ) -> Option<Origin> {
+        command.may_be_throttled().then(|| Origin {
+            connection: sender.connection,
+            kind: Kind::of(sender, command),
+            has_session,
+            arrived_at,
+        })
+    }
+}
+
+/// One user's calls of one script or command in one database.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Kind {
+    user: Principal,
+    database: Database,
+    name_hash: u64,
+}
+
+impl Kind {
+    /// A transaction is named after its first script, or else its first command.
+    fn of(sender: Sender, command: &Command) -> Kind {
+        let mut hasher = DefaultHasher::new();
+        match command.parts().iter().find(|part| part.spec().has(RUNS_SCRIPT)) {
+            Some(script) => script.args().first().hash(&mut hasher),
+            None => command.parts().first().map(Command::name).hash(&mut hasher),
+        }
+        Kind { user: sender.user, database: database_of(command), name_hash: hasher.finish() }
+    }
+}
+
+/// A transaction counts toward the database of its first command.
+fn database_of(command: &Command) -> Database {
+    command.parts().first().unwrap_or(command).database()
+}
