@@ -110,6 +110,8 @@ pub enum Cause {
     RunawayWrite,
     /// A cluster limit keeps refusing requests, which may block a job queue.
     OverLimit,
+    /// The server keeps refusing requests because it is overloaded.
+    Overloaded,
     /// The server's disk will soon be full.
     FillingDisk,
     /// A database is refusing writes because of its size limit.

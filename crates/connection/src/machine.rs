@@ -477,7 +477,7 @@ impl<S> ConnectionMachine<S> {
     fn refuse_after(&mut self, answer: &Answer) {
         match answer {
             Answer::NotExecuted(
-                reason @ (NotExecuted::NoMajority | NotExecuted::TimedOut | NotExecuted::Busy),
+                reason @ (NotExecuted::NoMajority | NotExecuted::TimedOut | NotExecuted::Busy(_)),
             ) => {
                 self.refusal = Some(reason.clone());
             }

@@ -93,11 +93,8 @@ pub fn refusal(reason: &NotExecuted, may_retry: bool) -> Reply {
             "this server couldn't confirm the request in time; try again, or use another server. \
              Run `pontoon doctor` to find the cause",
         ),
-        NotExecuted::Busy | NotExecuted::Postponed => (
-            ErrorCode::TryAgain,
-            "this server has too many requests, is busy with a slow write, or is replaying its log after a \
-             restart; try again later, or use another server",
-        ),
+        NotExecuted::Busy(cause) => (ErrorCode::TryAgain, cause.explanation()),
+        NotExecuted::Postponed => (ErrorCode::TryAgain, "earlier replies are still unread; read them first"),
         NotExecuted::Rejoining => (ErrorCode::NoReplicas, REJOINING),
         NotExecuted::NoOwner => (
             ErrorCode::NoReplicas,
@@ -291,7 +288,7 @@ mod tests {
         NotExecuted::NoOwner,
         NotExecuted::NoMajority,
         NotExecuted::TimedOut,
-        NotExecuted::Busy,
+        NotExecuted::Busy(pontoon_replica::Overload::ApplyLag),
         NotExecuted::Stopping,
         NotExecuted::OutOfService(Outage::CutOff),
         NotExecuted::OutOfService(Outage::Removed),

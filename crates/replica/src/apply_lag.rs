@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 
 use pontoon_kv::Index;
 
+use crate::Overload;
+
 /// Maximum length of `ApplyLag::commits`. While that list is full, new commits aren't recorded, so
 /// the measured lag can be too short.
 const COMMITS_MAX: usize = 1024;
@@ -80,6 +82,11 @@ impl ApplyLag {
     /// Whether the current batch has been reported as a long write.
     pub(crate) fn is_in_long_write(&self) -> bool {
         self.long_write_at > Some(self.progress_at)
+    }
+
+    /// The cause to report when a request is refused because the state machine is behind.
+    pub(crate) fn overload(&self) -> Overload {
+        if self.is_in_long_write() { Overload::LongWrite } else { Overload::ApplyLag }
     }
 
     /// Whether a long write has made progress within the last `ticks`.

@@ -9,7 +9,7 @@ use pontoon_kv::{
 };
 
 use crate::{
-    Gossip,
+    Gossip, Overload,
     message::{HardState, Message, SnapshotMeta},
 };
 
@@ -427,8 +427,8 @@ pub enum NotExecuted {
     NoMajority,
     /// The request timed out for some other reason, such as a slow disk or link.
     TimedOut,
-    /// Too many requests are waiting on this server, or they have to wait for too long.
-    Busy,
+    /// The server is overloaded.
+    Busy(Overload),
     /// The replies to the client's earlier reads take too much memory. The driver repeats the read
     /// once the client has received some of those replies. Clients never see this reason.
     Postponed,

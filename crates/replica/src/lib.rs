@@ -117,6 +117,7 @@ mod leadership;
 mod log;
 pub mod message;
 mod metadata;
+mod overload;
 mod read_index;
 pub mod reconciler;
 mod replica;
@@ -138,6 +139,7 @@ pub use io::{
 };
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
+pub use overload::Overload;
 pub use pontoon_kv::DiskSpace;
 pub use replica::Replica;
 pub use status::{ApplyState, Role, Status};

@@ -17,8 +17,8 @@ fn unanswered_requests_of_all_clients_are_bounded_in_number() {
     leader.client(2, "INCR n");
     leader.request(3, append(1, 1));
     leader.request(4, Request::OpenSession { random: 0, owner: Default::default() });
-    assert_eq!(leader.client(5, "GET k"), ["5: not executed (Busy)"]);
-    assert_eq!(leader.request(6, append(2, 1)), ["6: not executed (Busy)"]);
+    assert_eq!(leader.client(5, "GET k"), ["5: not executed (Busy(PendingRequests))"]);
+    assert_eq!(leader.request(6, append(2, 1)), ["6: not executed (Busy(PendingRequests))"]);
 }
 
 #[test]
@@ -26,8 +26,11 @@ fn unanswered_writes_of_all_clients_are_bounded_in_bytes() {
     let mut leader = Script::leader_with(Config { waiting_bytes_max: 10_000, ..config() }, 3);
     leader.request(1, Request::Plain(append_of(4_000)));
     leader.request(2, append(1, 4_000));
-    assert_eq!(leader.request(3, append(2, 4_000)), ["3: not executed (Busy)"]);
-    assert_eq!(leader.request(4, Request::Plain(append_of(4_000))), ["4: not executed (Busy)"]);
+    assert_eq!(leader.request(3, append(2, 4_000)), ["3: not executed (Busy(PendingRequests))"]);
+    assert_eq!(
+        leader.request(4, Request::Plain(append_of(4_000))),
+        ["4: not executed (Busy(PendingRequests))"]
+    );
 }
 
 #[test]
@@ -114,10 +117,10 @@ fn a_member_that_lags_in_applying_accepts_no_requests() {
     leader.acknowledge(2, 1);
     let half = config().request_timeout_ticks / 2;
     leader.pass(half);
-    assert_ne!(leader.client(2, "INCR n"), ["2: not executed (Busy)"]);
+    assert_ne!(leader.client(2, "INCR n"), ["2: not executed (Busy(ApplyLag))"]);
     leader.pass(2);
-    assert_eq!(leader.client(3, "INCR n"), ["3: not executed (Busy)"]);
+    assert_eq!(leader.client(3, "INCR n"), ["3: not executed (Busy(ApplyLag))"]);
     let index = Index(leader.replica.status().last.0);
     leader.step(Input::Applied { index, outcomes: Vec::new(), next_work: None, slow_steps: 0 });
-    assert_ne!(leader.client(4, "INCR n"), ["4: not executed (Busy)"]);
+    assert_ne!(leader.client(4, "INCR n"), ["4: not executed (Busy(ApplyLag))"]);
 }

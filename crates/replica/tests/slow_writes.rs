@@ -31,7 +31,7 @@ fn a_write_that_waits_too_long_is_not_executed() {
         member.pass(5);
         assert_eq!(member.client(2, "INCR n"), NOTHING);
         let lines = member.pass(config().request_timeout_ticks);
-        assert_eq!(answers(&lines, 2), ["not executed (Busy)"]);
+        assert_eq!(answers(&lines, 2), ["not executed (Busy(ApplyLag))"]);
         member.catch_up();
         assert_eq!(count(&member), Reply::Bytes("1".into()));
         assert_ne!(member.client(3, "INCR n"), NOTHING);
@@ -51,7 +51,7 @@ fn proposed_writes_wait_for_the_end_of_a_long_write() {
         member.pass(5);
         member.client(3, "INCR n");
         let lines = member.pass(config().request_timeout_ticks);
-        assert_eq!(answers(&lines, 3), ["not executed (Busy)"]);
+        assert_eq!(answers(&lines, 3), ["not executed (Busy(LongWrite))"]);
         assert_eq!(member.pass(5 * config().request_timeout_ticks), NOTHING);
         assert_eq!(member.catch_up(), ["1: 1", "2: 2"]);
     }

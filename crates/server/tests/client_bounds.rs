@@ -125,7 +125,7 @@ async fn a_large_write_without_a_permit_is_refused_in_time() {
     let server = Server::with(settings, 16).await;
     let _full = take_all_permits(&server).await;
     let mut late = server.send([large_write(), frame(&["PING"])].concat()).await;
-    late.expect_line("-TRYAGAIN not executed").await;
+    late.expect_line("-TRYAGAIN not executed: large writes").await;
     late.expect("+PONG\r\n").await;
     server.assert_nothing_submitted();
 }
@@ -283,7 +283,7 @@ async fn requests_that_the_core_does_not_accept_are_refused() {
         tokio::task::yield_now().await;
     }
     second.send([frame(&["SET", "k", "2"]), frame(&["PING"])].concat()).await;
-    second.expect_line("-TRYAGAIN not executed").await;
+    second.expect_line("-TRYAGAIN not executed: requests are arriving").await;
     second.expect("+PONG\r\n").await;
     server.answer_next(Reply::Ok).await;
     first.expect("+OK\r\n").await;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pontoon_kv::{CommandError, FeatureLevel, Refusal, Reply, SessionId};
-use pontoon_replica::{Answer, NotExecuted, Request, Unknown};
+use pontoon_replica::{Answer, NotExecuted, Overload, Request, Unknown};
 use pontoon_server::Settings;
 use tokio::io::AsyncWriteExt;
 
@@ -299,7 +299,7 @@ async fn every_outcome_has_its_code_and_says_whether_it_happened() {
         ),
         (Answer::Reply(Reply::from(CommandError::WRONG_TYPE)), "-WRONGTYPE Operation against a key"),
         (not(NotExecuted::NoMajority), "-NOREPLICAS not executed"),
-        (not(NotExecuted::Busy), "-TRYAGAIN not executed"),
+        (not(NotExecuted::Busy(Overload::ApplyLag)), "-TRYAGAIN not executed"),
         (not(NotExecuted::Stopping), "-READONLY not executed"),
         (not(NotExecuted::Refused(Refusal::SessionUnknown)), "-SESSIONEXPIRED not executed by this attempt"),
         (not(NotExecuted::Refused(Refusal::Stale)), "-STALE not executed by this attempt"),

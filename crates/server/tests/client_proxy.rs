@@ -3,7 +3,7 @@
 use pontoon_admin::Proxy;
 use pontoon_connection::protocol::{Cause, Notice};
 use pontoon_kv::{CommandError, Refusal, Reply};
-use pontoon_replica::{Answer, NotExecuted, Unknown};
+use pontoon_replica::{Answer, NotExecuted, Overload, Unknown};
 
 use crate::client_support::{Client, Server};
 
@@ -40,7 +40,7 @@ async fn a_link_requires_a_matching_version_and_cluster() {
 async fn only_errors_about_the_attempt_itself_become_notices() {
     let server = Server::start().await;
     for (reason, cause) in [
-        (NotExecuted::Busy, Cause::Unavailable),
+        (NotExecuted::Busy(Overload::ApplyLag), Cause::Unavailable),
         (NotExecuted::Refused(Refusal::SessionUnknown), Cause::SessionExpired),
         (NotExecuted::Refused(Refusal::OutsideWindow), Cause::OutsideWindow),
         (NotExecuted::Refused(Refusal::Stale), Cause::Overtaken),

@@ -56,8 +56,11 @@ impl Replica {
             return;
         }
         // There is a leader, so the lack of a quorum isn't why these requests timed out.
-        let cause =
-            if self.apply_lag.is_stalled(self.now) { NotExecuted::Busy } else { NotExecuted::TimedOut };
+        let cause = if self.apply_lag.is_stalled(self.now) {
+            NotExecuted::Busy(self.apply_lag.overload())
+        } else {
+            NotExecuted::TimedOut
+        };
         for (_, answer) in &mut self.answers[first..] {
             if *answer == Answer::NotExecuted(NotExecuted::NoMajority) {
                 *answer = Answer::NotExecuted(cause.clone());

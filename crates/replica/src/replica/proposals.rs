@@ -6,7 +6,7 @@ use raft::eraftpb;
 
 use super::Replica;
 use crate::{
-    Message, MessageKind, convert, empty_entries,
+    Message, MessageKind, Overload, convert, empty_entries,
     io::{Answer, NotExecuted, Outage, Read, Request, Sender, Ticket},
     requests::Eligible,
 };
@@ -59,8 +59,12 @@ impl Replica {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Rejoining)));
             return;
         }
-        if !self.has_room(&request) || self.applies_late() && !self.has_reserve_for(&request) {
-            self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy)));
+        if !self.has_room(&request) {
+            self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy(Overload::PendingRequests))));
+            return;
+        }
+        if self.applies_late() && !self.has_reserve_for(&request) {
+            self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy(self.apply_lag.overload()))));
             return;
         }
         let deadline = self.now + self.config.request_timeout_ticks;

@@ -47,6 +47,11 @@ fn add_requests(exposition: &mut Exposition, service: &Service) {
         "Requests refused for exceeding a cluster limit, by setting.",
         refusals.map(|(limit, count)| (label("setting", limit.name()), count)),
     );
+    exposition.counters(
+        "pontoon_overload_refusals_total",
+        "Requests refused because the server was overloaded, by cause.",
+        service.core.metrics().overloads.counts().map(|(cause, count)| (label("cause", cause.name()), count)),
+    );
     if service.is_cluster_mode() {
         exposition.counter(
             "pontoon_cross_slot_requests_total",

@@ -21,7 +21,7 @@ use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
 use pontoon_kv::{Command, Limits, Members, Observer, Principal, ReadContext, acl::Users};
-use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Request, Ticket};
+use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Overload, Request, Ticket};
 use pontoon_resp::cluster::Pins;
 use tokio::sync::{
     mpsc::{Receiver, Sender, channel},
@@ -161,7 +161,7 @@ impl CoreHandle {
             handle.add(number, Request::Plain(command), None);
         }
         if handle.submit().is_err() {
-            return vec![Answer::NotExecuted(NotExecuted::Busy); count];
+            return vec![Answer::NotExecuted(NotExecuted::Busy(Overload::Inbox)); count];
         }
         let mut answers = Vec::with_capacity(count);
         while answers.len() < count {
@@ -434,7 +434,7 @@ impl ClientHandle {
         let event = Event::Requests(sender, mem::take(&mut self.batch));
         let (refusal, batch) = match self.reactor.try_submit(event) {
             Ok(()) => return Ok(()),
-            Err(TrySendError::Full(Event::Requests(_, batch))) => (NotExecuted::Busy, batch),
+            Err(TrySendError::Full(Event::Requests(_, batch))) => (NotExecuted::Busy(Overload::Inbox), batch),
             Err(TrySendError::Disconnected(Event::Requests(_, batch))) => (NotExecuted::Stopping, batch),
             Err(_) => unreachable!("the inbox returns the event that it refuses"),
         };
@@ -447,7 +447,7 @@ impl ClientHandle {
     pub(crate) async fn ask(&mut self, request: Request) -> Answer {
         self.add(0, request, None);
         if self.submit().is_err() {
-            return Answer::NotExecuted(NotExecuted::Busy);
+            return Answer::NotExecuted(NotExecuted::Busy(Overload::Inbox));
         }
         poll_fn(|context| self.poll_answers(context)).await.list.remove(0).1
     }

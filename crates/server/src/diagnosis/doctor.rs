@@ -12,6 +12,7 @@ mod databases;
 mod divergence;
 mod leadership;
 mod limits;
+mod overload;
 mod verdict;
 
 use std::{
@@ -84,6 +85,7 @@ impl Case<'_> {
             found.extend(certificates::failed_reload_of_proxy(latest));
             for &server in latest.members.keys() {
                 found.extend(Patient { case: self, server, latest }.examine());
+                found.extend(overload::problem(self, server));
             }
         }
         found.extend(verdict::past(self));

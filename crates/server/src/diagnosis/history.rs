@@ -69,6 +69,9 @@ pub(crate) struct Sample {
     /// The limits that have refused requests, by the name of their setting.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) limits: BTreeMap<String, LimitSample>,
+    /// Requests refused because of overload since the server started, by the name of the cause.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) overloads: BTreeMap<String, u64>,
     /// Time until the certificate for clients expires.
     pub(crate) certificate_left_s: Option<u64>,
     /// Whether that certificate is invalid for `address`.

@@ -126,6 +126,7 @@ impl Sampler {
             disk_size_bytes: disk.map_or(0, |disk| disk.size_bytes),
             corrupt_keys: core.corrupt_keys().count() as u64,
             limits: limits(core),
+            overloads: overloads(core),
             has_certificate_mismatch: port.has_certificate_mismatch,
             has_failed_reload: pontoon_net::has_failed_reload(),
             certificate_left_s: port.certificate_expiry.map(left_s),
@@ -174,6 +175,11 @@ fn limits(core: &CoreHandle) -> BTreeMap<String, LimitSample> {
         }
     }
     limits
+}
+
+fn overloads(core: &CoreHandle) -> BTreeMap<String, u64> {
+    let counts = core.metrics().overloads.counts().into_iter().filter(|(_, count)| *count > 0);
+    counts.map(|(cause, count)| (cause.name().to_owned(), count)).collect()
 }
 
 fn leadership(

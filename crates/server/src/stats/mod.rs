@@ -36,6 +36,7 @@ pub(crate) struct Metrics {
     pub(crate) leader_changes: Counter,
     pub(crate) cross_slot: cross_slot::CrossSlot,
     pub(crate) limit_refusals: refusals::Refusals,
+    pub(crate) overloads: refusals::Overloads,
     pub(crate) companions: companions::Companions,
     pub(crate) archivers: companions::Companions<pontoon_admin::Archiver>,
     /// IP addresses of servers that are dialing this one from the cluster that it has replaced.

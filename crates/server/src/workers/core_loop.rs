@@ -10,7 +10,7 @@ use crossbeam_channel::{Receiver, Sender};
 use pontoon_connection::reply;
 use pontoon_kv::{Entry, GroupId, Index, Members};
 use pontoon_replica::{
-    Answer, Input, Message, MessageKind, NotExecuted, Outage, Output, Persist, Read, Replica, Role,
+    Answer, Input, Message, MessageKind, NotExecuted, Outage, Output, Overload, Persist, Read, Replica, Role,
     SnapshotMeta, StepDownReason, Ticket,
 };
 use pontoon_resp::cluster::ShardId;
@@ -141,8 +141,8 @@ impl Core {
                 }
                 // Refuse the later requests of this connection, too. Some clients retry a whole
                 // pipeline if one request is refused, and would execute the later ones twice.
-                let refused = requests.map(|(ticket, _)| (ticket, Answer::NotExecuted(NotExecuted::Busy)));
-                let refused: Vec<_> = refused.collect();
+                const BUSY: Answer = Answer::NotExecuted(NotExecuted::Busy(Overload::PendingRequests));
+                let refused: Vec<_> = requests.map(|(ticket, _)| (ticket, BUSY)).collect();
                 if !refused.is_empty() {
                     self.handle.answer(refused);
                 }

@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{CachedStrings, Command, Lookups, ReadContext, Reply};
-use pontoon_replica::{Answer, NotExecuted, Read, Ticket};
+use pontoon_replica::{Answer, NotExecuted, Overload, Read, Ticket};
 
 use crate::core::{
     handle::connection_of,
@@ -129,7 +129,9 @@ impl ReadScheduler {
                     self.waiting.insert(ticket, command);
                     scheduled.deadlines.push((ticket, deadline));
                 } else if self.submitted_bytes >= SUBMITTED_BYTES_MAX {
-                    scheduled.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy)));
+                    scheduled
+                        .answers
+                        .push((ticket, Answer::NotExecuted(NotExecuted::Busy(Overload::PendingReads))));
                 } else {
                     unanswered_connections.insert(connection);
                     scheduled.submit.push((ticket, command));
@@ -422,7 +424,10 @@ mod tests {
             scheduler.on_answers(&mut [answer(number, 1)], Duration::default);
         }
         let refused = scheduler.schedule(vec![read(64)], none_cached, NO_STRINGS, ReadContext::default());
-        assert_eq!(refused.answers, [(ticket(64, 1), Answer::NotExecuted(NotExecuted::Busy))]);
+        assert_eq!(
+            refused.answers,
+            [(ticket(64, 1), Answer::NotExecuted(NotExecuted::Busy(Overload::PendingReads)))]
+        );
         assert!(refused.submit.is_empty() && refused.deadlines.is_empty());
 
         scheduler.on_done([ticket(0, 1)].into_iter());

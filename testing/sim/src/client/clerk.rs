@@ -221,7 +221,7 @@ fn value(answer: Answer) -> Reply {
             NotExecuted::NoMajority
             | NotExecuted::TimedOut
             | NotExecuted::Refused(Refusal::SessionExists) => "NOREPLICAS",
-            NotExecuted::Busy => "TRYAGAIN",
+            NotExecuted::Busy(_) => "TRYAGAIN",
             NotExecuted::Stopping | NotExecuted::OutOfService(_) => "READONLY",
             NotExecuted::Refused(Refusal::SessionUnknown) => "SESSIONEXPIRED",
             NotExecuted::Refused(Refusal::Stale) => "STALE",

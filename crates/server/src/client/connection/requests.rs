@@ -5,7 +5,7 @@ use std::time::Duration;
 use pontoon_connection::{Host, RequestTimer, copies, is_http};
 use pontoon_kv::{ClusterMode, CommandError, Limit, Limits};
 use pontoon_net::memory::SHARE_BYTES_MIN;
-use pontoon_replica::{Answer, NotExecuted, Request};
+use pontoon_replica::{Answer, NotExecuted, Overload, Request};
 use pontoon_resp::Parsed;
 use tokio::time::Instant;
 
@@ -185,7 +185,7 @@ impl Connection<'_> {
     pub(super) fn on_permit(&mut self, permit: Option<Permit>) {
         match self.host.large_write.take_if(|_| permit.is_some()) {
             Some((number, request, _)) => self.host.core.add(number, request, permit),
-            None => self.refuse_large_write(NotExecuted::Busy),
+            None => self.refuse_large_write(NotExecuted::Busy(Overload::LargeWrites)),
         }
     }
 
@@ -208,6 +208,9 @@ impl Connection<'_> {
     fn answer(&mut self, answers: impl IntoIterator<Item = (u32, Answer)>) {
         let now = Instant::now().into_std();
         for (number, answer) in answers {
+            if let Answer::NotExecuted(NotExecuted::Busy(cause)) = answer {
+                self.host.service.core.metrics().overloads.add(cause);
+            }
             self.machine.on_answer(number, answer, &mut self.host, now);
         }
     }

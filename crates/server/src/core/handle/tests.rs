@@ -17,7 +17,7 @@ async fn a_write_that_is_never_submitted_frees_its_permit() {
         handle.add(7, Request::Plain(Command::set("k", "v")), Some(permit));
     };
     add(&mut handle);
-    assert_eq!(handle.submit(), Err(vec![(7, Answer::NotExecuted(NotExecuted::Busy))]));
+    assert_eq!(handle.submit(), Err(vec![(7, Answer::NotExecuted(NotExecuted::Busy(Overload::Inbox)))]));
     add(&mut handle);
     drop(handle);
     add(&mut core.connect());

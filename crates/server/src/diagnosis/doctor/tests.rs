@@ -383,6 +383,20 @@ fn repeated_refusals_are_a_problem_until_the_limit_is_raised() {
     assert_eq!(causes(&frames), []);
 }
 
+#[test]
+fn a_lasting_overload_is_reported_with_its_cause() {
+    let frames = frames(60, |number, frame| {
+        sample(frame, 2).overloads.insert("large-writes".to_owned(), 100 + u64::from(number.min(20) / 2));
+    });
+    assert_eq!(causes(&frames[..8]), []);
+    let current = examine(&frames[..25], None).remove(0);
+    assert!(
+        !current.is_past && current.sentence.contains("10 requests with -TRYAGAIN: large"),
+        "{current:?}"
+    );
+    assert!(examine(&frames, None)[0].is_past);
+}
+
 fn database(number: u8, gib: u64, gib_max: Option<u64>) -> DatabaseStatus {
     DatabaseStatus {
         number,
