@@ -49,7 +49,7 @@ impl World {
         }
         self.add_readers();
         for kind in [Kind::Bystander, Kind::ImpatientWorker, Kind::Misbehaving] {
-            if is_calm || self.rng.chance(0.5) {
+            if is_calm || self.needs_login() || self.rng.chance(0.5) {
                 self.schedule(2 * SECOND, Event::Proxy(ProxyEvent::Arrival(kind)));
             }
         }
