@@ -33,18 +33,10 @@ fn each_pontoon_subcommand_has_its_own_permission() {
     let mut clerk = log_in(cluster.port(1), "clerk", "sesame");
     assert!(matches!(clerk.call(&["PONTOON", "MEMBERS"]), Reply::Array(_)));
     assert_denied(&mut clerk, &["PONTOON", "REMOVE", "1"]);
-    for subcommand in [
-        "BACKUP",
-        "COMPARE",
-        "DISMISS",
-        "DOCTOR",
-        "HEALTH",
-        "RESET-CLOCK",
-        "SLOW",
-        "TRANSFER",
-        "TRUST 1",
-        "UPGRADE",
-    ] {
+    assert_denied(&mut clerk, &["PONTOON", "TRUST", "1"]);
+    for subcommand in
+        ["BACKUP", "COMPARE", "DISMISS", "DOCTOR", "HEALTH", "RESET-CLOCK", "SLOW", "TRANSFER", "UPGRADE"]
+    {
         assert_denied(&mut clerk, &["PONTOON", subcommand]);
     }
     let bare = root.call(&["REMOVE", "1"]);
