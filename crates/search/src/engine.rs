@@ -19,6 +19,7 @@ mod distance;
 mod expression;
 mod facets;
 mod fixed;
+mod frequency;
 mod functions;
 mod group;
 mod members;

@@ -19,7 +19,6 @@ pub(crate) struct MemoryIndex {
     rows: BTreeMap<u64, Row>,
     lists: BTreeMap<Vec<u8>, BTreeSet<ListEntry>>,
     vectors: Vec<Bytes>,
-    length: u64,
     /// Documents that have changed without being indexed.
     outdated: BTreeSet<u64>,
     pub(crate) strategy: Strategy,
@@ -48,7 +47,6 @@ impl MemoryIndex {
             rows: BTreeMap::new(),
             lists: BTreeMap::new(),
             vectors: Vec::new(),
-            length: 0,
             outdated: BTreeSet::new(),
             strategy: Strategy::Planned { row_cost: 32 },
             usage: Usage::default(),
@@ -83,7 +81,6 @@ impl MemoryIndex {
             add(&list::vectors(field), 0, self.vectors.len() as u64);
             self.vectors.push(vector.unwrap());
         }
-        self.length += u64::from(row.length());
         self.rows.insert(id, row);
     }
 
@@ -164,7 +161,9 @@ impl Index for MemoryIndex {
     }
 
     fn statistics(&mut self) -> Result<Statistics> {
-        Ok(Statistics { documents: self.rows.len() as u64, length: self.length })
+        let rows = self.hashes.keys().filter_map(|id| self.rows.get(id));
+        let length = rows.clone().map(|row| u64::from(row.length())).sum();
+        Ok(Statistics { documents: rows.count() as u64, length })
     }
 
     fn first_pending_field(&self) -> Option<usize> {

@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 use half::{bf16, f16};
+use pontoon_random::{Rng, for_seeds, short_or_long};
 use pontoon_resp::{Protocol, Reply, encode};
 use pontoon_search::{KeyType, search};
 
@@ -60,6 +61,48 @@ fn text_is_ranked_by_bm25() {
     assert_eq!(scores("foo | (bar baz)"), "2: 1 0.182 2 0.182");
     assert_eq!(scores("baz | (bar=>{$weight: 2})"), "2: 2 1.386 1 0.693");
     assert_eq!(MemoryIndex::example().search("hello WITHSCORES NOCONTENT"), "2: 2 0.744 1 0.575");
+}
+
+/// Okapi BM25, computed from the documents' words, without fields, lists or stemmers.
+fn textbook_score(all: &[Vec<&str>], document: &[&str], stem: &str) -> f64 {
+    let occurrences = |words: &[&str]| words.iter().filter(|word| word.starts_with(stem)).count() as f64;
+    let containing = all.iter().filter(|words| occurrences(words) > 0.0).count() as f64;
+    let mean_length = all.iter().map(Vec::len).sum::<usize>() as f64 / all.len() as f64;
+    let saturation = 0.3 + 0.9 * document.len() as f64 / mean_length;
+    ((all.len() + 1) as f64 / (containing + 0.5)).ln() * 2.2 / (1.0 + saturation / occurrences(document))
+}
+
+#[test]
+fn a_word_counts_once_per_remaining_document() {
+    for_seeds(0..short_or_long(6, 120), |seed| {
+        let rng = &mut Rng::new(seed);
+        // The overlap of long lists is estimated.
+        let (count, tolerance) = if seed % 6 == 0 { (6000, 0.1) } else { (20 + rng.below(500), 0.001) };
+        let mut index = MemoryIndex::new("title TEXT body TEXT category TEXT");
+        let (mut ids, mut documents) = (Vec::new(), Vec::new());
+        for id in 0..count {
+            let topic = *rng.pick(&[["shoe", "shoe", "shoes"], ["hat", "hats", "new"], ["new", "red", "x"]]);
+            let fields = [(); 3].map(|()| Vec::from_iter((0..=rng.below(3)).map(|_| *rng.pick(&topic))));
+            let [title, body, category] = fields.each_ref().map(|words| words.join(" "));
+            index.insert(id, &format!("title `{title}` body `{body}` category `{category}`"));
+            if rng.one_in(if topic[0] == "hat" { 2 } else { 20 }) {
+                index.change(id, None);
+            } else {
+                ids.push(id);
+                documents.push(fields.concat());
+            }
+        }
+        for stem in ["shoe", "hat", "new"] {
+            let reply = index.run_every_plan(search, &format!("{stem} WITHSCORES NOCONTENT"));
+            let cells = Vec::from_iter(reply.split(' ').skip(1));
+            assert_eq!(cells.is_empty(), !documents.iter().flatten().any(|word| word.starts_with(stem)));
+            for [id, score] in cells.as_chunks().0 {
+                let document = &documents[ids.binary_search(&id.parse().unwrap()).unwrap()];
+                let expected = textbook_score(&documents, document, stem);
+                assert!((score.parse::<f64>().unwrap() - expected).abs() < tolerance, "{expected}: {reply}");
+            }
+        }
+    });
 }
 
 #[test]

@@ -58,6 +58,11 @@ impl<'a> Context<'a> {
         self.hidden.binary_search(&id).is_ok()
     }
 
+    /// Whether a document is hidden, and has no newer row.
+    pub(super) fn is_removed(&self, id: u64) -> bool {
+        self.is_hidden(id) && !self.unindexed.contains_key(&id)
+    }
+
     pub(super) fn has_corrections(&self) -> bool {
         !self.hidden.is_empty() || !self.unindexed.is_empty()
     }

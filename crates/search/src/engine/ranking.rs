@@ -195,18 +195,18 @@ impl<'q> Formula<'q> {
         context.hold(FORMULA_BYTES)?;
         let start = lists.len();
         let names = own_lists(context, node).unwrap_or_default().to_vec();
-        for name in names {
-            let cursor = ListCursor::open(context, &name)?;
-            let weight = match context.schema.fields[list::field(&name)].kind {
-                FieldKind::Text { weight, .. } => Some(weight),
-                _ => None,
-            };
-            lists.push(List { rarity: rarity(statistics, cursor.len as f64), cursor, weight });
-        }
-        if let Node::Term(_) = node {
-            let shared = rarity(statistics, lists[start..].iter().map(|list| list.cursor.len as f64).sum());
-            for list in &mut lists[start..] {
-                list.rarity = shared;
+        // A term's lists count together, whereas each list of a pattern is a term of its own.
+        for term in names.chunk_by(|_, _| matches!(node, Node::Term(_))) {
+            let cursors =
+                term.iter().map(|name| ListCursor::open(context, name)).collect::<Result<Vec<_>>>()?;
+            let lengths = Vec::from_iter(cursors.iter().map(|cursor| cursor.len));
+            let rarity = rarity(context, statistics, term, &lengths)?;
+            for (name, cursor) in term.iter().zip(cursors) {
+                let weight = match context.schema.fields[list::field(name)].kind {
+                    FieldKind::Text { weight, .. } => Some(weight),
+                    _ => None,
+                };
+                lists.push(List { cursor, weight, rarity });
             }
         }
         let children =

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{context::Context, distance::document_matches, ranking::Ranker};
+use super::{context::Context, distance::document_matches, frequency::document_frequency, ranking::Ranker};
 use crate::{Meter, Node, Result, Statistics, list, row::Entry};
 
 /// How slowly repeated occurrences of a term lose their effect.
@@ -14,7 +14,8 @@ const B: f64 = 0.75;
 pub(super) struct Scorer<'q> {
     query: &'q Node,
     statistics: Statistics,
-    list_lengths: BTreeMap<Vec<u8>, u64>,
+    /// The [`rarity`] of each term so far, by its lists.
+    rarities: BTreeMap<Vec<Vec<u8>>, f64>,
     pub(super) ranker: Option<Ranker<'q>>,
 }
 
@@ -28,7 +29,7 @@ impl<'q> Scorer<'q> {
         Ok(Some(Scorer {
             query,
             statistics: context.index.statistics()?,
-            list_lengths: BTreeMap::new(),
+            rarities: BTreeMap::new(),
             ranker: None,
         }))
     }
@@ -97,26 +98,27 @@ impl<'q> Scorer<'q> {
         if frequency == 0.0 {
             return Ok(0.0);
         }
-        let mut containing = 0.0;
-        for name in lists {
-            context.spend(4)?;
-            if !self.list_lengths.contains_key(name) {
-                context.hold(96 + name.len())?;
-                self.list_lengths.insert(name.clone(), context.list_len(name)?);
-            }
-            containing += self.list_lengths[name] as f64;
+        context.spend(4 * lists.len() as u64)?;
+        if !self.rarities.contains_key(lists) {
+            context.hold(lists.iter().map(|name| 96 + name.len()).sum())?;
+            let lengths = lists.iter().map(|name| context.list_len(name)).collect::<Result<Vec<_>>>()?;
+            self.rarities.insert(lists.to_vec(), rarity(context, self.statistics, lists, &lengths)?);
         }
         let half_frequency = half_frequency(self.statistics, length.into());
-        Ok(term_score(rarity(self.statistics, containing), frequency, half_frequency))
+        Ok(term_score(self.rarities[lists], frequency, half_frequency))
     }
 }
 
-/// Returns the importance of a term whose lists have this total length.
-pub(super) fn rarity(statistics: Statistics, postings: f64) -> f64 {
+/// Returns the inverse document frequency of a term whose lists have these names and lengths.
+pub(super) fn rarity(
+    context: &mut Context,
+    statistics: Statistics,
+    lists: &[Vec<u8>],
+    lengths: &[u64],
+) -> Result<f64> {
     let documents = statistics.documents as f64;
-    // A document that has the term in several fields was counted for each.
-    let containing = documents.min(postings);
-    libm::log(1.0 + (documents - containing + 0.5) / (containing + 0.5))
+    let containing = documents.min(document_frequency(context, lists, lengths)?);
+    Ok(libm::log(1.0 + (documents - containing + 0.5) / (containing + 0.5)))
 }
 
 /// Returns the frequency at which a term gets half its highest score, in a document of this length.
