@@ -2,7 +2,8 @@
 
 use pontoon_random::{Rng, for_seeds, short_or_long};
 use pontoon_search::{
-    Matcher, Meter, Query, QueryOptions, Result, Unmetered, VectorRange, aggregate, search, tag_values,
+    Matcher, Meter, Query, QueryOptions, Result, Strategy, Unmetered, VectorRange, aggregate, search,
+    tag_values,
 };
 
 use crate::memory::{MemoryIndex, show, words};
@@ -202,6 +203,27 @@ fn queries_read_and_hold_only_what_they_need() {
     assert!(index.usage.peak_bytes < 20_000);
     assert_eq!(index.aggregate("* LOAD 1 n LIMIT 1 1"), "2: {n 1}");
     assert_eq!(index.usage.rows, 2);
+}
+
+#[test]
+fn queries_inside_writes_use_the_index() {
+    let mut index = MemoryIndex::new(FIELDS);
+    index.strategy = Strategy::Fixed;
+    for id in 0..5000 {
+        index.insert(id, &format!("t user{id} g id{id},of{}", id % 1000));
+    }
+    for (query, total, names_max, rows_max) in [
+        ("user123*", 11, 11, 11),
+        ("user1*", 1111, 1111, 1111),
+        ("@g:{id123*} | user124*", 22, 22, 22),
+        ("user* @g:{of7}", 5, 2, 5),
+        ("user*", 5000, 1251, 5000),
+        ("-@g:{of7}", 4995, 0, 0),
+    ] {
+        assert_eq!(index.search(&format!("`{query}` LIMIT 0 0 {OPTIONS}")), format!("{total}:"));
+        let usage = index.usage;
+        assert!(usage.names <= names_max && usage.rows <= rows_max, "{query}: {usage:?}");
+    }
 }
 
 #[test]

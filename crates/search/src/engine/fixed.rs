@@ -13,10 +13,12 @@ use super::{
     top::Top,
     value::Ordered,
 };
-use crate::{Error, Meter, Node, Query, Result, list};
+use crate::{Error, Meter, Node, Pattern, Query, Result, list};
 
-/// Number of postings that are read at once.
+/// Number of postings or names that are read at once.
 const BATCH: u64 = 256;
+/// Number of rows that cost as much as finding, counting and reading a short list.
+const ROWS_PER_NAME: u64 = 4;
 /// Memory of a candidate, in a vector that grows by doubling.
 const ID_BYTES: usize = 16;
 /// Price of sorting a candidate and checking whether it's hidden, in elements.
@@ -31,15 +33,20 @@ struct Span {
 
 /// Returns the matching ids in ascending order, or for `KNN`, the nearest first.
 pub(super) fn select(context: &mut Context, query: &Query, keys: Option<&Keys>) -> Result<Vec<u64>> {
-    let mut ids = match keys {
-        Some(keys) => context.ids_of(keys)?,
-        None => candidates(context, &query.filter)?,
+    let (mut ids, is_exact) = match (keys, &query.filter) {
+        (Some(keys), _) => (context.ids_of(keys)?, false),
+        (None, Node::Not(child)) if has_exact_spans(child) => {
+            let (mut ids, mut excluded) = (candidates(context, &Node::All)?, candidates(context, child)?);
+            excluded.sort_unstable();
+            ids.retain(|id| excluded.binary_search(id).is_err());
+            (ids, true)
+        }
+        (None, filter) => (candidates(context, filter)?, has_exact_spans(filter)),
     };
     ids.retain(|id| !context.is_hidden(*id));
     ids.extend(context.unindexed.keys());
     ids.sort_unstable();
     ids.dedup();
-    let is_exact = keys.is_none() && has_exact_spans(&query.filter);
     let mut matches = Vec::new();
     for id in ids {
         if (is_exact && !context.unindexed.contains_key(&id))
@@ -63,7 +70,8 @@ pub(super) fn select(context: &mut Context, query: &Query, keys: Option<&Keys>) 
 /// Returns the ids of at least all stored matches, in any order and with repetitions.
 fn candidates(context: &mut Context, node: &Node) -> Result<Vec<u64>> {
     let mut ids = Vec::new();
-    for Span { list, order, mut count } in spans(context, node)? {
+    let documents = context.index.statistics()?.documents;
+    for Span { list, order, mut count } in spans(context, node, documents)? {
         context.spend(ID_ELEMENTS * count)?;
         context.hold(ID_BYTES * count as usize)?;
         let mut from = (order, 0);
@@ -78,9 +86,9 @@ fn candidates(context: &mut Context, node: &Node) -> Result<Vec<u64>> {
     Ok(ids)
 }
 
-fn spans(context: &mut Context, node: &Node) -> Result<Vec<Span>> {
+/// Returns spans that cover a node's matches. Without them, the caller would read `rows` rows.
+fn spans(context: &mut Context, node: &Node, rows: u64) -> Result<Vec<Span>> {
     context.spend(8)?;
-    let postings = |spans: &Vec<Span>| spans.iter().map(|span| span.count).fold(0, u64::saturating_add);
     Ok(match node {
         Node::Nothing => Vec::new(),
         Node::Term(term) => {
@@ -88,16 +96,55 @@ fn spans(context: &mut Context, node: &Node) -> Result<Vec<Span>> {
         }
         Node::Range { field, orders } => vec![span(context, &list::ordered(*field), orders.clone())?],
         Node::Geo { field, circle } => vec![span(context, &list::ordered(*field), circle.orders())?],
-        Node::Or(_) => spans_of_children(context, node)?.into_iter().flatten().collect(),
+        Node::Pattern(pattern) if let Some(spans) = expand(context, pattern, rows / ROWS_PER_NAME)? => spans,
+        Node::Or(children) => {
+            let mut all = Vec::new();
+            for child in children {
+                all.extend(spans(context, child, rows)?);
+            }
+            all
+        }
         Node::And(_) | Node::Near { .. } | Node::Weighted(..) if !node.children().is_empty() => {
-            spans_of_children(context, node)?.into_iter().min_by_key(postings).unwrap_or_default()
+            // Patterns come last, so that a rarer condition limits their expansion.
+            let (plain, patterns): (Vec<_>, Vec<_>) = node.children().iter().partition(|it| !has_pattern(it));
+            let (mut rarest, mut fewest) = (Vec::new(), u64::MAX);
+            for child in plain.into_iter().chain(patterns) {
+                let spans = spans(context, child, rows.min(fewest))?;
+                let postings = spans.iter().map(|span| span.count).fold(0, u64::saturating_add);
+                if postings <= fewest {
+                    (rarest, fewest) = (spans, postings);
+                }
+            }
+            rarest
         }
         _ => vec![span(context, list::ALL, 0..=u64::MAX)?],
     })
 }
 
-fn spans_of_children(context: &mut Context, node: &Node) -> Result<Vec<Vec<Span>>> {
-    node.children().iter().map(|child| spans(context, child)).collect()
+/// Returns the lists that may match a pattern, or `None` if it must examine over `names_max` names.
+fn expand(context: &mut Context, pattern: &Pattern, mut names_max: u64) -> Result<Option<Vec<Span>>> {
+    let mut lists = Vec::new();
+    for prefix in pattern.prefixes() {
+        let mut from = Some(prefix.clone());
+        while let Some(first) = from {
+            let count = BATCH.min(names_max + 1) as usize;
+            let names = context.index.list_names(&prefix, &first, count)?;
+            let Some(rest) = names_max.checked_sub(names.len() as u64) else { return Ok(None) };
+            names_max = rest;
+            from = names.get(count - 1).map(|last| [last, &[0][..]].concat());
+            for name in names {
+                if pattern.matches_list(&name, context)? != Some(false) {
+                    context.hold(64 + name.len())?;
+                    lists.push(name);
+                }
+            }
+        }
+    }
+    lists.iter().map(|name| span(context, name, 0..=u64::MAX).map(Some)).collect()
+}
+
+fn has_pattern(node: &Node) -> bool {
+    matches!(node, Node::Pattern(_)) || node.children().iter().any(has_pattern)
 }
 
 fn span(context: &mut Context, list: &[u8], orders: RangeInclusive<u64>) -> Result<Span> {
