@@ -137,22 +137,21 @@ fn adding_a_field_interrupts_no_query_on_the_others() {
     run(&mut group, "FT.ALTER i SCHEMA ADD v VECTOR FLAT 6 TYPE FLOAT64 DIM 16384 DISTANCE_METRIC L2");
     run(&mut group, "FT.ALTER i SCHEMA ADD n NUMERIC u TEXT");
     group.machine = open(group.machine.store().clone());
-    assert_eq!(["*", "all SORTBY t", "al*"].map(|query| total(&group, query)), [140; 3]);
-    for query in ["* SORTBY n", "@u:all", "all INFIELDS 2 t u"] {
+    assert_eq!(["*", "@t:all SORTBY t", "al* INFIELDS 1 t"].map(|query| total(&group, query)), [140; 3]);
+    for query in ["* SORTBY n", "@u:all", "all INFIELDS 2 t u", "all", "-all", "al*"] {
         assert_error(group.read(&format!("FT.SEARCH i {query}")), "LOADING");
     }
 }
 
 #[test]
-fn plain_words_find_a_new_field_in_all_documents_or_none() {
-    // Without an older `TEXT` field, words can only mean the new one.
-    for (kind, at_first) in [("TEXT", 0), ("TAG", 10)] {
+fn plain_words_find_a_new_field_during_its_backfill() {
+    for kind in ["TEXT", "TAG"] {
         let mut group = slow_group();
         run(&mut group, &format!("FT.CREATE i SCHEMA t {kind}"));
         fill(&mut group, 10);
         run(&mut group, "FT.ALTER i SCHEMA ADD v TEXT");
         let totals = |group: &Group| ["ab", "%ab%", "@v:ab", "ab INFIELDS 1 v"].map(|it| total(group, it));
-        assert_eq!((summary(&group).progress, totals(&group)), (Some(0.1), [at_first, at_first, 10, 10]));
+        assert_eq!((summary(&group).progress, totals(&group)), (Some(0.1), [10; 4]));
         settle(&mut group);
         assert_eq!(totals(&group), [10; 4]);
     }

@@ -23,9 +23,6 @@ pub trait Index: Meter {
     /// Returns the totals of the stored rows, without [`Corrections`].
     fn statistics(&mut self) -> Result<Statistics>;
 
-    /// Returns the first field that is still being backfilled, as are all later ones.
-    fn first_pending_field(&self) -> Option<FieldId>;
-
     /// Returns the differences between the stored index and the documents. A query calls this once,
     /// with the last field that it uses. Rows that lack only later fields needn't be corrected.
     fn corrections(&mut self, last_field: Option<FieldId>) -> Result<Corrections>;

@@ -36,8 +36,6 @@ pub struct QueryOptions<'a> {
     pub slop: Option<u32>,
     /// `INORDER`: the words of an intersection must appear in the query's order.
     pub in_order: bool,
-    /// [Pending](crate::Index::first_pending_field) fields are searched only if a query names them.
-    pub first_pending_field: Option<FieldId>,
 }
 
 /// A parsed query.

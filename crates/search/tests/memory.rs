@@ -166,10 +166,6 @@ impl Index for MemoryIndex {
         Ok(Statistics { documents: rows.count() as u64, length })
     }
 
-    fn first_pending_field(&self) -> Option<usize> {
-        None
-    }
-
     fn corrections(&mut self, _: Option<usize>) -> Result<Corrections> {
         let ids = self.outdated.iter().copied().rev();
         let documents = ids.clone().filter(|id| self.hashes.contains_key(id)).map(|id| {

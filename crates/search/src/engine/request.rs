@@ -41,7 +41,6 @@ impl<'a> Request<'a> {
         all.iter().try_for_each(|argument| context.spend_on_floats(argument))?;
         let mut arguments = Arguments::new(all);
         let mut request = Request { text: arguments.value("the query")?, options: QueryOptions::default() };
-        request.options.first_pending_field = context.index.first_pending_field();
         while let Some(keyword) = arguments.keyword() {
             let position = all.len() - arguments.rest().len() - 1;
             // Some options look up a field.

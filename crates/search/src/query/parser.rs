@@ -64,7 +64,7 @@ pub(super) struct Parser<'a> {
     pub(super) meter: &'a mut dyn Meter,
     pub(super) is_legacy: bool,
     /// The `TEXT` fields to which words can currently refer, in ascending order.
-    scope: Vec<FieldId>,
+    pub(super) scope: Vec<FieldId>,
     /// Whether a `@field:` has narrowed the scope.
     is_in_field: bool,
     parameters: BTreeMap<&'a [u8], &'a Bytes>,
@@ -247,16 +247,6 @@ impl<'a> Parser<'a> {
         scope.sort_unstable();
         scope.dedup();
         Ok(scope)
-    }
-
-    /// Returns the fields in which to search the current word. A query that worked before
-    /// `FT.ALTER` keeps its meaning until the backfill ends, so that it doesn't have to wait.
-    pub(super) fn searched_fields(&self) -> Vec<FieldId> {
-        let is_named = self.is_in_field || !self.options.in_fields.is_empty();
-        match self.options.first_pending_field.map(|pending| self.scope.partition_point(|id| *id < pending)) {
-            Some(complete @ 1..) if !is_named => self.scope[..complete].to_vec(),
-            _ => self.scope.clone(),
-        }
     }
 
     /// Looks up a field of any type.

@@ -115,7 +115,7 @@ fn phrase(parser: &mut Parser, token: Token) -> Result<Node> {
 }
 
 fn word(parser: &mut Parser, word: &[u8], is_verbatim: bool) -> Result<Node> {
-    let (schema, scope) = (parser.schema, parser.searched_fields());
+    let (schema, scope) = (parser.schema, parser.scope.clone());
     if word.is_empty() && !scope.iter().any(|field| schema.fields[*field].index_empty) {
         return Err(Error::invalid(NEEDS_INDEXEMPTY));
     }
@@ -152,7 +152,7 @@ fn fuzzy(parser: &mut Parser) -> Result<Node> {
 
 /// Creates a pattern for a `TAG` field, or else for the `TEXT` fields in scope.
 fn pattern(parser: &mut Parser, shape: Shape, tag_field: Option<FieldId>) -> Result<Node> {
-    let fields = tag_field.map_or_else(|| parser.searched_fields(), |field| vec![field]);
+    let fields = tag_field.map_or_else(|| parser.scope.clone(), |field| vec![field]);
     parser.meter.hold(8 * fields.len())?;
     Ok(Node::Pattern(Pattern { is_text: tag_field.is_none(), fields, shape }))
 }

@@ -146,10 +146,6 @@ impl Index for View<'_, '_, '_> {
         Ok(self.index.statistics())
     }
 
-    fn first_pending_field(&self) -> Option<FieldId> {
-        self.index.first_pending_field()
-    }
-
     fn corrections(&mut self, last_field: Option<FieldId>) -> Result<Corrections, Error> {
         self.attempt(|call, index| index.corrections(call, last_field))
     }

@@ -32,14 +32,10 @@ impl StoredIndex {
         self.check_intact()?;
         let mut collector = Collector { index: self, corrections: Corrections::default(), analyzed_bytes: 0 };
         collector.add_due(call)?;
-        if self.first_pending_field().is_some_and(|pending| last_field.unwrap_or(0) >= pending) {
+        if self.state.is_backfilling() && last_field.unwrap_or(0) as u64 >= self.state.complete_fields {
             collector.add_unvisited(call)?;
         }
         Ok(collector.corrections)
-    }
-
-    pub(crate) fn first_pending_field(&self) -> Option<FieldId> {
-        self.state.is_backfilling().then_some(self.state.complete_fields as FieldId)
     }
 
     pub(super) fn check_intact(&self) -> Result<(), Failure> {
