@@ -4,11 +4,13 @@
 //! split over a fixed number of lanes, which the compiler can vectorize without reordering
 //! anything.
 
-use std::ops::{Add, Mul, Sub};
+use std::ops::{Add, Mul, RangeInclusive, Sub};
 
 use half::{bf16, f16};
 
 const LANES: usize = 16;
+/// The squared lengths at which sums in `f32` don't overflow, and underflow is negligible.
+const REGULAR_SQUARES: RangeInclusive<f64> = 1e-26..=1e26;
 
 /// The type and the number of a vector's components.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,9 +153,23 @@ fn prepare<F: Float + 'static, const N: usize>(
         Metric::Cosine => {
             let product = sum(&query, vector, decode, |x, y| x * y);
             let square = sum(&query, vector, decode, |_, y| y * y);
-            F::narrow(1.0 - product / libm::sqrt(query_square * square)).clamp(0.0, 2.0)
+            let cosine = if REGULAR_SQUARES.contains(&query_square) && REGULAR_SQUARES.contains(&square) {
+                product / libm::sqrt(query_square * square)
+            } else {
+                let pairs = query.iter().zip(vector.as_chunks().0);
+                scaled_cosine(pairs.map(|(x, y)| ((*x).into(), decode(*y).into())))
+            };
+            F::narrow(1.0 - cosine).clamp(0.0, 2.0)
         }
     })
+}
+
+/// Computes the cosine of tiny or huge vectors, by dividing each by its largest component.
+fn scaled_cosine(pairs: impl Iterator<Item = (f64, f64)> + Clone) -> f64 {
+    let (x_max, y_max) = pairs.clone().fold((0.0, 0.0), |(a, b), (x, y)| (x.abs().max(a), y.abs().max(b)));
+    let scaled = pairs.map(|(x, y)| (x / x_max, y / y_max));
+    let [xy, xx, yy] = scaled.fold([0.0; 3], |[xy, xx, yy], (x, y)| [xy + x * y, xx + x * x, yy + y * y]);
+    xy / libm::sqrt(xx * yy)
 }
 
 /// Adds up `term` over the pairs of components.

@@ -68,6 +68,24 @@ fn sketches_never_change_neighbors_or_their_order() {
 }
 
 #[test]
+fn a_cosine_does_not_depend_on_the_lengths() {
+    for (component, extreme) in [("FLOAT32", 120), ("BFLOAT16", 120), ("FLOAT64", 1000)] {
+        let scales = (-8..=8).map(|eighths| 2_f64.powi(extreme * eighths / 8));
+        let mut index = new_index(component, 2, "COSINE");
+        for (id, scale) in (0..).zip(scales.clone()) {
+            index.insert(id, &format!("v {}", encode(component, &[3.0 * scale, 4.0 * scale])));
+        }
+        for query in scales.map(|scale| encode(component, &[scale, 0.0])) {
+            for (radius, total) in [(0.3999, "0:"), (0.4001, "17:")] {
+                let request =
+                    format!("`@v:[VECTOR_RANGE {radius} $v]` LIMIT 0 0 PARAMS 2 v {query} DIALECT 2");
+                assert_eq!(index.run_every_plan(search, &request), total, "{component}");
+            }
+        }
+    }
+}
+
+#[test]
 fn a_search_reads_few_vectors() {
     let rng = &mut Rng::new(1);
     for metric in METRICS {
