@@ -11,7 +11,10 @@ pub(super) fn problems(case: &Case) -> impl Iterator<Item = Problem> {
 fn mismatch(case: &Case, Consistency { diverged, trusted, .. }: &Consistency) -> Option<Problem> {
     let first = *diverged.first()?;
     let advice = match trusted {
-        Some(server) => format!("Server {server} is trusted, so replace the servers that differ from it"),
+        Some(server) => format!(
+            "Server {server} is trusted. Back it up, and replace the servers that differ from it unless it has \
+             fallen behind, in which case their data would overwrite it"
+        ),
         None => "Compare the keys before you replace a server, because a majority can be wrong".to_string(),
     };
     let sentence = format!(
