@@ -162,6 +162,15 @@ impl Run {
         }
     }
 
+    /// Exceeds the budget twice on server 0, with another script than that of the clients.
+    fn make_mistakes(&mut self) {
+        let command = format!("EVAL {SCRIPT}\t--other 1 queue 0 {}", self.scans(Cost::Excessive));
+        for connection in [1 << 29, 1 << 28] {
+            self.world.send_as(0, Sender { connection, user: SAME_USER }, &command);
+            self.run_for(SECOND + 3 * self.budget());
+        }
+    }
+
     /// Adds every kind of bystander that must never be throttled, to each server and the proxy.
     fn add_bystanders(&mut self) {
         for target in self.world.servers().map(Some).chain([None]) {
@@ -325,6 +334,35 @@ fn a_long_write_that_is_retried_gets_a_full_attempt() {
             run.run_for(SECOND);
         }
         assert!(!run.clients[writer].errors.is_empty(), "the write was never throttled");
+    }
+}
+
+#[test]
+fn retrying_valid_writes_does_not_prolong_the_throttling() {
+    for seed in seeds(3) {
+        let mut run = Run::new(seed);
+        run.make_mistakes();
+        for _ in 0..8 {
+            run.add(Some(0), SAME_USER, &[Cost::Long], 500 * MS);
+        }
+        run.run_for(run.rest_us() + 2 * SECOND);
+        assert!(run.clients.iter().all(|client| !client.errors.is_empty()), "a write was never throttled");
+        run.measure(3 * SECOND);
+        run.assert_served();
+    }
+}
+
+#[test]
+fn valid_long_writes_never_get_shorter_ones_throttled() {
+    for seed in seeds(1) {
+        let mut run = Run::with(seed, Some(Limits::DEFAULT.write_steps_max), Settings::REQUEST_TIMEOUT);
+        run.make_mistakes();
+        let writer = run.add(Some(0), SAME_USER, &[Cost::Long], 100 * MS);
+        run.clients[writer].reconnects = true;
+        run.add(Some(0), SAME_USER, &[Cost::Medium], SECOND);
+        run.run_for(45 * SECOND);
+        let writer = &run.clients[writer];
+        assert!(writer.errors.len() > 16 && writer.passed > 0, "{writer:?}");
     }
 }
 

@@ -2,7 +2,8 @@
 //! a small share of the time. `docs/design/budgets.md` states the guarantees.
 //!
 //! Wasted steps are repaid by a *rest*, during which the sender has a lower limit. Every write is
-//! still tried, because requests that look alike can differ in cost by any factor.
+//! still tried, because requests that look alike can differ in cost by any factor. A throttled
+//! write may be valid, so only real failures keep the throttling going.
 
 use std::{
     collections::BTreeMap,
@@ -46,16 +47,25 @@ pub(crate) struct StepLimits {
     servers: u64,
     /// The time at which each user will have repaid its waste in a database.
     users: BTreeMap<(Principal, Database), u64>,
-    /// The time at which each kind will have repaid the reduced attempts of new connections.
     /// Without this bound, a crowd of pollers causes timeouts, reconnects, and is new again.
-    kinds: BTreeMap<Kind, u64>,
+    kinds: BTreeMap<Kind, KindWaste>,
     connections: BTreeMap<u32, Connection>,
     /// The number of connections that have a [`Rest`].
     failing: u64,
 }
 
+#[derive(Clone, Copy, Default)]
+struct KindWaste {
+    /// The time at which the kind will have repaid the reduced attempts of new connections.
+    repaid_at: u64,
+    /// Whether a write of this kind has failed by itself, rather than being throttled.
+    is_at_fault: bool,
+}
+
 #[derive(Clone, Copy)]
 struct Connection {
+    /// Whether one of its writes has failed by itself, rather than being throttled.
+    is_at_fault: bool,
     /// The time at which the connection gets its latest error.
     failed_at: u64,
     /// Set from the second failure on, which makes the connection *failing*.
@@ -66,8 +76,8 @@ struct Connection {
 struct Rest {
     /// A connection counts as *new* until this is set.
     minimal_until: Option<u64>,
-    /// Once this is set, it replaces the user's rest. Otherwise a tight loop would take all of its
-    /// user's full attempts.
+    /// Once this is set, a connection that is at fault ignores its user's rest. Otherwise a tight
+    /// loop would take all of its user's full attempts.
     reduced_until: Option<u64>,
 }
 
@@ -101,7 +111,9 @@ impl StepLimits {
 
     pub(crate) fn on_tick(&mut self, now: u64) {
         self.users.retain(|_, repaid_at| now < *repaid_at);
-        self.kinds.retain(|_, repaid_at| now < *repaid_at);
+        self.kinds.retain(|kind, waste| {
+            now < waste.repaid_at || waste.is_at_fault && self.users.contains_key(&(kind.user, kind.database))
+        });
         self.connections.retain(|_, connection| now < connection.failed_at + MEMORY_MS / self.tick_ms);
         self.failing =
             self.connections.values().filter(|connection| connection.rest.is_some()).count() as u64;
@@ -114,17 +126,21 @@ impl StepLimits {
             return None;
         }
         let connection = self.connections.get(&sender.connection);
-        let rest = connection.and_then(|connection| connection.rest).unwrap_or_default();
-        if rest.minimal_until.map_or_else(|| self.is_exhausted(sender, command, now), |until| now < until) {
-            let share = (MINIMAL_STEPS_TOTAL / self.crowd()).clamp(MINIMAL_STEPS_MIN, MINIMAL_STEPS_MAX);
-            return Some((share + command.bytes() / BYTES_PER_STEP).min(self.reduced() / 2) as u32);
-        }
         // A user may owe one full budget, so a single mistake has no consequences.
-        let reduced_until = rest.reduced_until.or_else(|| {
-            let repaid_at = self.users.get(&(sender.user, database_of(command)))?;
-            repaid_at.checked_sub(self.rest(self.full(), self.servers))
-        })?;
-        (now < reduced_until).then_some(self.reduced() as u32)
+        let repaid_at = self.users.get(&(sender.user, database_of(command))).copied().unwrap_or(0);
+        let user_rests_until = repaid_at.saturating_sub(self.rest(self.full(), self.servers));
+        if user_rests_until <= now && connection.is_none_or(|connection| !connection.is_at_fault) {
+            return None;
+        }
+        let rest = connection.and_then(|connection| connection.rest).unwrap_or_default();
+        match rest.minimal_until {
+            Some(until) if now < until => Some(self.minimal(command)),
+            // Only a full attempt can show that the kind is at fault.
+            None if let Some(kind) = self.exhausted(sender, command, now) => {
+                kind.is_at_fault.then(|| self.minimal(command))
+            }
+            _ => (now < rest.reduced_until.unwrap_or(user_rests_until)).then_some(self.reduced() as u32),
+        }
     }
 
     /// Records the failure of a write, and returns the time at which its client may get the error.
@@ -134,13 +150,17 @@ impl StepLimits {
         }
         let earlier = self.connections.get(&write.connection).copied();
         let rest = earlier.and_then(|earlier| earlier.rest);
-        if steps > self.reduced() && rest.is_none_or(|rest| rest.reduced_until.is_none()) {
-            self.charge_user(write, steps, now);
+        let was_at_fault = earlier.is_some_and(|earlier| earlier.is_at_fault);
+        if steps > self.reduced() {
+            self.kinds.entry(write.kind).or_default().is_at_fault = true;
+            if !was_at_fault || rest.is_none_or(|rest| rest.reduced_until.is_none()) {
+                self.charge_user(write, steps, now);
+            }
         }
         if steps == self.reduced() && rest.is_none_or(|rest| rest.minimal_until.is_none()) {
             let added = self.kind_rest(steps);
-            let repaid_at = self.kinds.entry(write.kind).or_default();
-            *repaid_at = now.max(*repaid_at) + added;
+            let kind = self.kinds.entry(write.kind).or_default();
+            kind.repaid_at = now.max(kind.repaid_at) + added;
         }
         self.failing += u64::from(earlier.is_some() && rest.is_none());
         let rest = earlier.is_some().then(|| self.extend(rest.unwrap_or_default(), steps, cause, now));
@@ -156,15 +176,15 @@ impl StepLimits {
         {
             self.connections.remove(&oldest);
         }
-        self.connections.insert(write.connection, Connection { failed_at, rest });
+        let is_at_fault = was_at_fault || cause != WasteCause::Throttled;
+        self.connections.insert(write.connection, Connection { is_at_fault, failed_at, rest });
         failed_at
     }
 
-    /// Whether new connections have used up their reduced attempts for this kind of write.
-    fn is_exhausted(&self, sender: Sender, command: &Command, now: u64) -> bool {
+    /// Returns the waste of a write's kind, if new connections have used up its reduced attempts.
+    fn exhausted(&self, sender: Sender, command: &Command, now: u64) -> Option<&KindWaste> {
         let limit = now + self.kind_rest(NEWCOMER_STEPS.max(self.full()));
-        !self.kinds.is_empty()
-            && self.kinds.get(&Kind::of(sender, command)).is_some_and(|repaid_at| *repaid_at > limit)
+        self.kinds.get(&Kind::of(sender, command)).filter(|kind| kind.repaid_at > limit)
     }
 
     /// A kind rests half as long as others, because its rest can affect innocent connections.
@@ -218,6 +238,11 @@ impl StepLimits {
 
     fn reduced(&self) -> u64 {
         self.full() / REDUCED_DIVISOR
+    }
+
+    fn minimal(&self, command: &Command) -> u32 {
+        let share = (MINIMAL_STEPS_TOTAL / self.crowd()).clamp(MINIMAL_STEPS_MIN, MINIMAL_STEPS_MAX);
+        (share + command.bytes() / BYTES_PER_STEP).min(self.reduced() / 2) as u32
     }
 }
 
