@@ -167,6 +167,10 @@ fn exceeding_a_fixed_limit_undoes_the_whole_request() {
             let group = Group::with(Limits { write_steps_max: 1 << 26, ..Limits::DEFAULT });
             check(group, &library("local s = 'a' for i = 1, 9 do s = s..s..s..s..s..s..s..s..s end"), "loads");
         },
+        LuaPattern => {
+            let split = "pcall(string.match, ('x,'):rep(250), ('[^,]*,'):rep(250))";
+            check(after(&[]), &format!("EVAL \"redis.call('SET', 'k', 1) {split}\" 0"), "too complex");
+        },
         LibraryBytes => check(after(&[]), &library(&format!("--{}", long(1 << 20))), "a library is limited"),
         Functions => {
             let code = "for i = 1, 1000 do redis.register_function('a' .. i, function() end) end";
@@ -212,12 +216,13 @@ fn exceeding_a_fixed_limit_undoes_the_whole_request() {
     });
 }
 
-fn oversized_searches() -> [(String, &'static str); 10] {
+fn oversized_searches() -> [(String, &'static str); 11] {
     let nested = |depth, inner| format!("{}{inner}{}", "(".repeat(depth), ")".repeat(depth));
     let names = |count| (0..count).map(|number| format!(" @f{number}")).collect::<String>();
     [
         (format!("FT.CREATE j PREFIX 257{} SCHEMA t TAG", names(257)), "256 prefixes"),
         (format!("FT.CREATE j SCHEMA {} TAG", long(64 << 10)), "65536 bytes"),
+        ("FT.CREATE j SCHEMA v VECTOR FLAT 6 TYPE INT8 DIM 32769 DISTANCE_METRIC L2".into(), "dimensions"),
         (format!("FT.SEARCH i {}", long((1 << 20) + 1)), "longer than"),
         (format!("FT.SEARCH i {}", nested(130, "x")), "levels deep"),
         (format!("FT.SEARCH i %{}%", long(129)), "a fuzzy term"),

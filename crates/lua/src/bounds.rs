@@ -60,7 +60,7 @@ pub struct Usage {
     pub heap_bytes: usize,
 }
 
-/// Identifies which of the [`Bounds`] a script exceeded.
+/// Identifies which limit a script exceeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Bound {
     /// The script exceeded [`Bounds::cost_max`].
@@ -72,4 +72,7 @@ pub enum Bound {
     /// The script exceeded [`Bounds::block_bytes_max`].
     #[error("the script creates a string or table that is too large")]
     Block,
+    /// Matching a pattern took over 200 levels of recursion.
+    #[error("the script has a pattern that is too complex")]
+    PatternDepth,
 }

@@ -117,6 +117,9 @@ const ALLOWED: &[&str] = &[
     "return pcall(cmsgpack.unpack, ('\\145'):rep(100000))",
     "local t = {} t[1] = t return {pcall(cjson.encode, t), pcall(cmsgpack.pack, t)}",
     "local t = {} t[1] = t return t",
+];
+
+const PATTERN_DEPTH: &[&str] = &[
     "return pcall(string.find, ('a'):rep(1000), ('(a?)'):rep(31) .. ('a?'):rep(500))",
     "return pcall(string.match, ('a'):rep(100000), ('a-'):rep(300) .. 'b')",
 ];
@@ -132,8 +135,12 @@ fn every_bound_ends_a_script_that_exceeds_it() {
     let mut interpreter = Interpreter::new();
     let mut wrong = Vec::new();
     let little_time = Bounds { cost_max: 1_000_000, ..BOUNDS };
-    let cases =
-        [(Bound::Cost, COST, little_time), (Bound::Heap, HEAP, BOUNDS), (Bound::Block, BLOCK, BOUNDS)];
+    let cases = [
+        (Bound::Cost, COST, little_time),
+        (Bound::Heap, HEAP, BOUNDS),
+        (Bound::Block, BLOCK, BOUNDS),
+        (Bound::PatternDepth, PATTERN_DEPTH, BOUNDS),
+    ];
     for (bound, scripts, bounds) in cases {
         for script in scripts {
             watchdog.reset();

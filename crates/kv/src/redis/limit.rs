@@ -59,6 +59,8 @@ pub enum FixedLimit {
     ScriptBytes,
     /// The memory for compiling a script or loading a library.
     LoadingMemory,
+    /// The recursion depth of a Lua pattern.
+    LuaPattern,
     /// The size of a library.
     LibraryBytes,
     /// The number of functions.

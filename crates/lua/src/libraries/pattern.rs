@@ -4,7 +4,10 @@
 
 use std::ops::Range;
 
-use crate::engine::{Error, Frame, Run, Text};
+use crate::{
+    Bound,
+    engine::{Error, Frame, Run, Text},
+};
 
 const CAPTURES_MAX: usize = 32;
 /// Maximum number of nested calls of [`Matcher::matches`]. Lua 5.2 introduced this bound and its
@@ -111,6 +114,7 @@ impl<'a> Matcher<'a> {
     /// `text`.
     fn matches(&mut self, text: usize, pattern: usize) -> Match {
         if self.depth == DEPTH_MAX {
+            self.run.exceed(Bound::PatternDepth)?;
             return Err("pattern too complex".into());
         }
         self.depth += 1;

@@ -88,7 +88,12 @@ impl VectorField {
                 "DISTANCE_METRIC" => metric = Some(choose(&Metric::NAMES, &label, options)?),
                 "DIM" => match options.unsigned(&label)? {
                     count @ 1..=DIMENSIONS_MAX => dimensions = Some(count as usize),
-                    _ => return Err(bad_argument(&label, &format!("Expected 1 to {DIMENSIONS_MAX}"))),
+                    0 => return Err(bad_argument(&label, &format!("Expected 1 to {DIMENSIONS_MAX}"))),
+                    _ => {
+                        return Err(Error::OverLimit(format!(
+                            "ERR a vector can have 1 to {DIMENSIONS_MAX} dimensions"
+                        )));
+                    }
                 },
                 _ => {
                     let value = algorithm.parse_tuning(&option, &label, options)?;

@@ -32,7 +32,7 @@ fn a_bad_definition_is_refused_with_its_reason() {
         ("SCHEMA t TEXT WEIGHT inf", "Bad arguments for weight"),
         ("SCHEMA t TAG SEPARATOR ab", "single character"),
         ("SCHEMA v VECTOR FLAT 2 DIM 2", "without specifying TYPE"),
-        ("SCHEMA v VECTOR FLAT 2 DIM 32769", "Expected 1 to 32768"),
+        ("SCHEMA v VECTOR FLAT 2 DIM 32769", "1 to 32768 dimensions"),
         ("SCHEMA v VECTOR FLAT 2 M 2", "Bad arguments for algorithm FLAT: M"),
         ("FILTER x SCHEMA t TAG", "FILTER in FT.CREATE is not supported"),
         ("LANGUAGE chinese SCHEMA t TEXT", "LANGUAGE chinese is not supported"),

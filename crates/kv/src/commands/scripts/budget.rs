@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use pontoon_lua::{Bound, Bounds, Metering, Usage};
 
-use crate::{Call, CommandError, Failure, FeatureLevel};
+use crate::{Call, CommandError, Failure, FeatureLevel, FixedLimit};
 
 /// Interpreter cost units per step.
 pub(super) const COST_PER_STEP: u64 = 80;
@@ -107,6 +107,7 @@ pub(super) fn exceeded(bound: Bound) -> CommandError {
     match bound {
         Bound::Cost => CommandError::SCRIPT_TOO_LONG,
         Bound::Heap | Bound::Block => CommandError::TOO_MUCH_MEMORY,
+        Bound::PatternDepth => FixedLimit::LuaPattern.error_from(format!("ERR not executed: {bound}")),
     }
 }
 

@@ -37,6 +37,15 @@ impl Run {
         if self.is_strict() { self.charge(cost) } else { Ok(()) }
     }
 
+    /// Aborts the script for a limit that only raises an error at level 1.
+    pub(crate) fn exceed(&self, bound: Bound) -> Result<(), Stopping> {
+        if self.is_strict() {
+            self.stop(Stop::Bound(bound));
+            return Err(Stopping);
+        }
+        Ok(())
+    }
+
     /// Charges for reading bytes of a string.
     #[inline]
     pub(in crate::engine) fn charge_read(&self, bytes: usize) -> Result<(), Stopping> {
