@@ -45,9 +45,11 @@ fn the_price_of_a_query_in_the_log_is_frozen() {
         "FT.AGGREGATE i * GROUPBY 1 @kind REDUCE COUNT 0",
         "FT.AGGREGATE i more ADDSCORES APPLY @n*2 AS m SORTBY 1 @m",
         "FT.TAGVALS i user",
+        "FT.SEARCH i word12*",
+        "FT.SEARCH i -@user:{u7}",
     ]
     .map(|line| steps_in_log(&mut group, line));
-    assert_eq!(steps, [194, 98, 55, 1064, 57, 2048, 464, 1453, 1935, 669, 956, 4232]);
+    assert_eq!(steps, [194, 98, 55, 1064, 57, 2060, 464, 1453, 1935, 669, 956, 4232, 209, 201]);
 }
 
 #[test]
@@ -67,5 +69,5 @@ fn a_query_that_needs_the_planner_stays_out_of_the_log() {
         read(group.machine.store(), &query, &context).unwrap().err()
     };
     assert_eq!(ask("@user:{u0}"), Some(Unanswered::Undecided));
-    assert_eq!(ask(&format!("-@user:{{{}}}", ["absent"; 200].join("|"))), None);
+    assert_eq!(ask(&format!("@n:[0 inf] -@user:{{{}}}", ["absent"; 200].join("|"))), None);
 }

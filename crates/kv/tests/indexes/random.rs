@@ -20,7 +20,7 @@ const FIELDS: [(&str, &str); 6] = [
     ("p", "GEO"),
     ("v", "VECTOR FLAT 6 TYPE UINT8 DIM 2 DISTANCE_METRIC L2"),
     // `FT.ALTER` adds this one.
-    ("x", "TAG"),
+    ("x", "TEXT"),
 ];
 /// Words in lower case are placeholders: see [`Run::expand`].
 const WRITES: &str = "HSET key pair pair; HSETNX key pair; HINCRBY key number 3; HDEL key field field; \
@@ -281,7 +281,8 @@ impl Run {
         }
         let mut queries = vec![Query::new("*", |_| true), Query::draw(&mut self.rng, 2)];
         if index.arguments.contains(&bytes("x")) {
-            queries.push(Query::new("@x:{red}", |document| document.terms("x").contains(&"red")));
+            let query = *self.rng.pick(&["@x:red", "red", "re*"]);
+            queries.push(Query::new(query, |document| document.terms("x").contains(&"red")));
             self.seen.insert("altered");
         }
         for Query { text: query, matches } in &queries {

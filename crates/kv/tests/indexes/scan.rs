@@ -12,7 +12,7 @@ pub(super) const WORDS: [&str; 5] = ["cat", "cats", "catalog", "dog", "bird"];
 /// Points that are about 111 km apart.
 pub(super) const PLACES: [&str; 3] = ["0,10", "0,11", "0,12"];
 
-/// The fields `g` (tags), `n` (a number), `t` (text), `p` (a place), `v` (a vector) and `x` (tags).
+/// The fields `g` (tags), `n` (a number), `t` (text), `p` (a place), `v` (a vector) and `x` (text).
 pub(super) struct Document(BTreeMap<String, String>);
 
 pub(super) struct Query {
