@@ -7,6 +7,7 @@ mod clock;
 mod collections;
 mod commands;
 mod common;
+mod complexity;
 mod consistency;
 mod corruption;
 mod dump;

@@ -54,6 +54,7 @@
 //! - **Test**: add the command to a transcript in `tests/transcripts/`, in the format of
 //!   `redis-cli`, and its syntax to `commands.txt` in the crate `swarm`. With that line, it gets
 //!   random tests, its permissions are compared with Redis, and its time per step is bounded.
+//!   Also add a case to `tests/complexity/`, which checks how its cost grows with the value.
 //!
 //! If a command needs special treatment, give it a flag. Don't compare its name.
 
