@@ -26,6 +26,7 @@ pub(crate) mod search;
 pub(crate) mod sets;
 pub(crate) mod sort;
 pub(crate) mod sorted_sets;
+mod spans;
 pub(crate) mod streams;
 pub(crate) mod strings;
 mod subcommands;

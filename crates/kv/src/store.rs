@@ -163,6 +163,16 @@ pub trait Reader {
         visit: &mut dyn FnMut(Bytes, Bytes) -> bool,
     ) -> Result<(), StoreError>;
 
+    /// Returns a record if it's in memory. `None` says nothing about whether it exists. This
+    /// differs between replicas, so it must not affect results or step counts.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the reader abandons the read.
+    fn get_cached(&self, _key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(None)
+    }
+
     /// Returns a whole string from the store's cache, loading it if necessary. The string's head
     /// record must come from this reader. `None`: the store doesn't cache it, or its chunks don't
     /// fit together, so the caller has to scan them.
@@ -173,6 +183,14 @@ pub trait Reader {
     fn long_string(&self, _: LongString) -> Result<Option<Bytes>, StoreError> {
         Ok(None)
     }
+
+    /// Returns the estimate of a HyperLogLog, if it's still [cached](Reader::cache_estimate).
+    fn cached_estimate(&self, _: LongString) -> Option<u64> {
+        None
+    }
+
+    /// Offers the estimate of a HyperLogLog to the cache. The value must come from this reader.
+    fn cache_estimate(&self, _: LongString, _estimate: u64) {}
 
     /// Visits the 8-bit sketches of the vectors that have these ids, in order. Pass at most a few
     /// hundred ids, which must come from this reader. `visit` must not use the reader, because it

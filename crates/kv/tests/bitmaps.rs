@@ -1,6 +1,6 @@
 //! Bitmaps that are longer than `value-bytes-max`, and so are stored sparsely.
 
-use pontoon_kv::{CommandError, Limits, Reply};
+use pontoon_kv::{CommandError, FeatureLevel, Limits, Reply};
 
 use crate::common::*;
 
@@ -57,9 +57,13 @@ fn a_sparse_bitmap_replies_like_a_dense_one() {
     ];
     for_seeds(0..30, |seed| {
         let mut random = Rng::new(seed);
-        let bytes_max = *random.pick(&[300, 1_000, 12_000]);
+        let bytes_max = *random.pick(&[300, 1_000, 12_000, 30_000]);
         let value_bytes_max = random.within((20, bytes_max / 2)) as u32;
-        let mut groups = [Group::new(), Group::with(Limits { value_bytes_max, ..Limits::default() })];
+        let mut groups = [
+            Group::at_level(FeatureLevel::FIRST),
+            Group::new(),
+            Group::with(Limits { value_bytes_max, ..Limits::default() }),
+        ];
         for _ in 0..100 {
             let line = *random.pick(&LINES);
             let words = line.split(' ').map(|word| match word {
@@ -71,10 +75,10 @@ fn a_sparse_bitmap_replies_like_a_dense_one() {
                 word => word.to_string(),
             });
             let line = words.collect::<Vec<_>>().join(" ");
-            let [dense, sparse] = groups.each_mut().map(|group| group.run(&line));
-            assert_eq!(sparse, dense, "{line}");
+            let [first, dense, sparse] = groups.each_mut().map(|group| group.run(&line));
+            assert_eq!([&dense, &sparse], [&first; 2], "{line}");
         }
-        let [dense, sparse] = groups.map(|mut group| group.run("MGET 0 1 2"));
-        assert_eq!(sparse, dense);
+        let [first, dense, sparse] = groups.map(|mut group| group.run("MGET 0 1 2"));
+        assert_eq!([&dense, &sparse], [&first; 2]);
     });
 }

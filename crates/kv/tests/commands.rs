@@ -168,7 +168,7 @@ fn bitop_with_too_many_large_sources_says_so() {
     let mut group = Group::with(FEW_STEPS);
     group.execute(set("k", vec![1; 4 << 20]));
     let bitop = |sources| command(&format!("BITOP XOR result{}", " k".repeat(sources)));
-    assert_eq!(group.execute(bitop(71)), Reply::Integer(4 << 20));
+    assert_eq!(group.execute(bitop(35)), Reply::Integer(4 << 20));
     assert_eq!(group.execute(bitop(301)), Reply::from(CommandError::TOO_MANY_STEPS));
     assert_eq!(group.read("GETRANGE result 0 1"), value([1, 1]));
 }

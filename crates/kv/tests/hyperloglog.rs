@@ -1,6 +1,6 @@
 //! Large HyperLogLogs have the same bytes and estimates as in Redis 7.0.15.
 
-use pontoon_kv::Reply;
+use pontoon_kv::{FeatureLevel, Reply};
 use sha2::{Digest, Sha256};
 
 use crate::common::*;
@@ -63,5 +63,33 @@ fn hyperloglogs_merge_as_in_redis() {
         group.run("PFMERGE all part");
         assert_eq!(fingerprint(&group, "all"), (len, digest.to_string()), "part {number}");
         group.run("DEL part");
+    }
+}
+
+/// Level 1 decodes the whole value.
+#[test]
+fn registers_raised_in_place_match_a_decoded_value() {
+    let mut groups = [Group::at_level(FeatureLevel::FIRST), Group::new()];
+    groups.iter_mut().for_each(|group| add(group, "h", 0..10_000));
+    for number in 0..100 {
+        let store_estimate = r#"SETRANGE h 8 "\x07\x00\x00\x00\x00\x00\x00\x00""#;
+        for line in [store_estimate, &format!("PFADD h {number}"), "PFCOUNT h", "GET h"] {
+            let [decoded, in_place] = groups.each_mut().map(|group| group.run(line));
+            assert!(in_place == decoded, "{line}");
+        }
+    }
+}
+
+#[test]
+fn pfadd_touches_only_the_header_and_its_register() {
+    let mut group = Group::new();
+    add(&mut group, "h", 0..2_000);
+    let session = group.open_server();
+    for number in 0..20 {
+        let mut machine = open(Spy::on(group.machine.store().clone()));
+        machine.apply(&[group.entry(&[plain(session, 1, command(&format!("PFADD h {number}")))])]).unwrap();
+        let read = machine.store().asked_keys.borrow().iter().filter(|key| key[0] == CHUNK).count();
+        let written = machine.store().last.iter().filter(|(key, _)| key[0] == CHUNK).count();
+        assert!((1..=2).contains(&read) && written <= 1, "{read} chunks read, {written} written");
     }
 }

@@ -339,6 +339,10 @@ impl Reader for StateStore {
         self.gaps.scan_around(from, to, scan, visit)
     }
 
+    fn get_cached(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.generation.in_memory(key, None).flatten().map(Bytes::from_owner))
+    }
+
     fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {
         self.generation.long_string(string, None)
     }
@@ -397,6 +401,18 @@ impl Reader for View {
 
     fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {
         self.generation.long_string(string, Some(&self.read_point))
+    }
+
+    fn get_cached(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.generation.in_memory(key, Some(&self.read_point)).flatten().map(Bytes::from_owner))
+    }
+
+    fn cached_estimate(&self, string: LongString) -> Option<u64> {
+        self.generation.records.estimate(string)
+    }
+
+    fn cache_estimate(&self, string: LongString, estimate: u64) {
+        self.generation.records.insert_estimate(string, estimate);
     }
 
     fn sketches(

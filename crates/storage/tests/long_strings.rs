@@ -97,6 +97,50 @@ fn a_hot_string_needs_no_view_and_no_copy() {
 }
 
 #[test]
+fn ranges_are_read_through_the_record_cache() {
+    for (chunks, is_loaded) in [(5, true), (50, false)] {
+        let (mut replica, value) = (Replica::new(), Rng::new(1).bytes(chunks * CHUNK_BYTES));
+        replica.set("a", &value);
+        replica.install(replica.machine.applied().index, &replica.machine.view());
+        let (view, context) = (replica.machine.view(), replica.machine.read_context());
+        // The second read finds two chunks in the cache.
+        for last in [CHUNK_BYTES, value.len() - 1] {
+            let reply = read(&view, &command(&format!("GETRANGE a 1 {last}"), b""), &context);
+            assert!(bytes_of(reply.unwrap().unwrap()) == value[1..=last]);
+        }
+        let records = contents(&view).into_keys().filter_map(|key| view.get_cached(&key).unwrap());
+        let cached = records.filter(|record| record.len() == CHUNK_BYTES).count();
+        assert_eq!(cached, if is_loaded { chunks } else { 2 });
+    }
+}
+
+#[test]
+fn an_estimate_is_cached_by_version_and_saves_no_steps() {
+    let (mut replica, count, mut views) = (Replica::new(), command("PFCOUNT a", b""), Vec::new());
+    let steps_in_log = |replica: &mut Replica| {
+        let before = replica.machine.steps();
+        replica.session.execute(&mut replica.machine, vec![count.clone()]);
+        replica.machine.steps() - before
+    };
+    for round in 0..3 {
+        let elements = String::from_iter((0..2_000).map(|number| format!(" {round}-{number}")));
+        replica.session.execute(&mut replica.machine, vec![command(&format!("PFADD a{elements}"), b"")]);
+        let cold_steps = steps_in_log(&mut replica);
+        views.push((replica.machine.view(), replica.machine.read_context()));
+        for (view, context) in &views {
+            let uncached = MemStore::from_pairs(contents(view)).unwrap();
+            assert_eq!(read(view, &count, context), read(&uncached, &count, context));
+        }
+        assert_eq!(steps_in_log(&mut replica), cold_steps);
+    }
+    // Only the cache can answer once a chunk is gone.
+    let ((view, context), store) = (views.pop().unwrap(), replica.machine.store_mut());
+    let (key, _) = contents(&view).into_iter().find(|(_, record)| record.len() == CHUNK_BYTES).unwrap();
+    store.write(Index(store.applied().0 + 1), vec![(key, None)]).unwrap();
+    assert_eq!(read(&store.view(), &count, &context), read(&view, &count, &context));
+}
+
+#[test]
 fn a_large_reply_is_left_to_a_thread_that_can_wait() {
     let mut replica = Replica::new();
     replica.set("a", &vec![1; 128 << 10]);
@@ -239,6 +283,8 @@ fn check_random_writes(seed: u64) {
         while !views.is_empty() && rng.chance(0.55) {
             let (view, context, uncached) = views.swap_remove(rng.index(views.len()));
             for key in KEYS {
+                let range = command(&format!("GETRANGE {key} 1 -1"), b"");
+                assert!(read(&view, &range, &context) == read(&uncached, &range, &context), "step {step}");
                 assert!(
                     get(&view, key, &context) == get(&uncached, key, &context),
                     "old {key} at step {step}"

@@ -7,6 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use self::operators::bitop;
+use super::spans::Spans;
 use crate::{
     Call, CommandError, Failure, Reply,
     data::record::Stored,
@@ -15,7 +16,6 @@ use crate::{
         argv::{Options, Word, integer},
         numbers::parse_integer,
     },
-    store::layout::CHUNK_BYTES,
 };
 
 const READS: Class = class(&[READONLY]).of(Categories::BITMAP);
@@ -63,7 +63,7 @@ fn setbit(call: &mut Call) -> Result<Reply, Failure> {
     let byte = Bytes::copy_from_slice(&[new]);
     match call.needs_sparse(opened.string()?, offset / 8 + 1) {
         true => call.patch_sparse(opened, &[(offset / 8, byte)])?,
-        false => call.patch(opened, offset / 8, &byte)?,
+        false => call.patch(opened, &[(offset / 8, byte)])?,
     };
     Ok(Reply::Integer(i64::from(old & mask != 0)))
 }
@@ -200,18 +200,18 @@ fn bitfield(call: &mut Call) -> Result<Reply, Failure> {
     let opened = call.open(key)?;
     let value = opened.string()?.cloned();
     let writes = operations.iter().filter(|operation| !matches!(operation.action, Action::Get));
-    let end = writes.map(Operation::end).max().unwrap_or(0);
+    let end = writes.map(|operation| operation.bytes().end).max().unwrap_or(0);
     let is_sparse = call.needs_sparse(value.as_ref(), end);
-    let mut spans = Spans::read(call, value.as_ref(), &operations, end, !is_sparse)?;
-    let replies = operations.iter().map(|operation| spans.execute(operation)).collect();
-    if !spans.has_changed && end <= value.as_ref().map_or(0, Stored::len) {
+    let parts = operations.iter().map(Operation::bytes).collect();
+    let mut spans = Spans::read(call, value.as_ref(), parts, end, is_sparse)?;
+    let replies = operations.iter().map(|operation| operation.execute(&mut spans)).collect();
+    if !spans.has_changed() {
         return Ok(Reply::Array(replies));
     }
-    let parts = spans.parts.into_iter().filter(|(_, text)| !text.is_empty());
-    let parts: Vec<(u64, Bytes)> = parts.map(|(base, text)| (base, text.into())).collect();
+    let parts = spans.into_patches(call);
     match is_sparse {
         true => call.patch_sparse(opened, &parts)?,
-        false => call.patch(opened, parts[0].0, &parts[0].1)?,
+        false => call.patch(opened, &parts)?,
     };
     Ok(Reply::Array(replies))
 }
@@ -226,57 +226,10 @@ fn bitfield_ro(call: &mut Call) -> Result<Reply, Failure> {
 
 fn read_fields(call: &mut Call, operations: &[Operation]) -> Result<Reply, Failure> {
     let value = call.string(&call.args()[0])?;
-    let is_dense = !matches!(value, Some(Stored::Sparse(_)));
-    let mut spans = Spans::read(call, value.as_ref(), operations, 0, is_dense)?;
-    Ok(Reply::Array(operations.iter().map(|operation| spans.execute(operation)).collect()))
-}
-
-/// The byte ranges of a string that a `BITFIELD` command touches.
-struct Spans {
-    /// In order, each with the position of its first byte.
-    parts: Vec<(u64, Vec<u8>)>,
-    has_changed: bool,
-}
-
-impl Spans {
-    /// Reads the spans, or a single span that covers them all. The string is zero-padded to
-    /// `min_len` bytes, and spans are clipped at its end.
-    fn read(
-        call: &mut Call,
-        value: Option<&Stored>,
-        operations: &[Operation],
-        min_len: u64,
-        is_single: bool,
-    ) -> Result<Spans, Failure> {
-        let mut parts: Vec<_> =
-            operations.iter().map(|operation| operation.offset / 8..operation.end()).collect();
-        parts.sort_unstable_by_key(|part| part.start);
-        parts.dedup_by(|later, earlier| {
-            let joins = is_single || later.start <= earlier.end;
-            earlier.end = if joins { earlier.end.max(later.end) } else { earlier.end };
-            joins
-        });
-        let (len, mut spans) = (value.map_or(0, Stored::len), Vec::with_capacity(parts.len()));
-        for Range { start, end } in parts {
-            let mut text = match value {
-                Some(value) if start < len => call.read(value, start..len.min(end))?.to_vec(),
-                _ => Vec::new(),
-            };
-            let extended = min_len.min(end).saturating_sub(start);
-            call.spend(extended / CHUNK_BYTES as u64)?;
-            text.resize(text.len().max(extended as usize), 0);
-            spans.push((start, text));
-        }
-        Ok(Spans { parts: spans, has_changed: false })
-    }
-
-    fn execute(&mut self, operation: &Operation) -> Reply {
-        let after = self.parts.partition_point(|(base, _)| *base <= operation.offset / 8);
-        let (base, text) = &mut self.parts[after - 1];
-        let (reply, has_changed) = operation.execute(text, *base);
-        self.has_changed |= has_changed;
-        reply
-    }
+    let is_sparse = matches!(value, Some(Stored::Sparse(_)));
+    let parts = operations.iter().map(Operation::bytes).collect();
+    let mut spans = Spans::read(call, value.as_ref(), parts, 0, is_sparse)?;
+    Ok(Reply::Array(operations.iter().map(|operation| operation.execute(&mut spans)).collect()))
 }
 
 /// An operation of `BITFIELD` on an integer.
@@ -343,23 +296,23 @@ impl Operation {
         Ok(operations)
     }
 
-    /// Position of the first byte after the integer.
-    fn end(&self) -> u64 {
-        (self.offset + self.bits).div_ceil(8)
+    /// Positions of the bytes that contain the integer.
+    fn bytes(&self) -> Range<u64> {
+        self.offset / 8..(self.offset + self.bits).div_ceil(8)
     }
 
-    /// Executes the operation on a part of the string that begins at the byte `base`.
-    /// Also returns whether the integer has changed.
-    fn execute(&self, text: &mut [u8], base: u64) -> (Reply, bool) {
-        let old = self.get(text, base);
+    fn execute(&self, spans: &mut Spans) -> Reply {
+        let span = spans.at(self.offset / 8);
+        let old = self.get(&span.text, span.start);
         let (target, reply_old) = match self.action {
-            Action::Get => return (Reply::Integer(old as i64), false),
+            Action::Get => return Reply::Integer(old as i64),
             Action::Set(value) => (self.reinterpret(value), true),
             Action::Add(delta) => (old + i128::from(delta), false),
         };
-        let Some(new) = self.fit(target) else { return (Reply::Nil, false) };
-        self.set(text, base, new);
-        (Reply::Integer(if reply_old { old } else { new } as i64), new != old)
+        let Some(new) = self.fit(target) else { return Reply::Nil };
+        self.set(&mut span.text, span.start, new);
+        span.has_changed |= new != old;
+        Reply::Integer(if reply_old { old } else { new } as i64)
     }
 
     /// Reinterprets the bits of a negative argument as unsigned if the field is unsigned.

@@ -1,12 +1,18 @@
 //! HyperLogLog commands, which estimate the number of distinct elements added to a key.
 
+use std::{iter, ops::Range};
+
 use bytes::Bytes;
 
+use super::spans::Spans;
 use crate::{
     Call, Failure, Reply,
     data::record::Stored,
     exec::spec::*,
-    redis::hyperloglog::{Sketch, estimate, kept_estimate, place},
+    redis::hyperloglog::{
+        DENSE_BYTES, HEADER_BYTES, Sketch, estimate, estimate_encoded, is_dense, kept_estimate, outdate,
+        place, raise_in, register_bytes,
+    },
 };
 
 const WRITES: Class = class(&[WRITE, DENYOOM]).of(Categories::HYPERLOGLOG);
@@ -23,11 +29,22 @@ pub(crate) const SPECS: &[Spec] = &[
 
 /// Steps for decoding the registers of a HyperLogLog, in addition to those for reading its bytes.
 const REGISTERS_STEPS: u64 = 64;
+/// Work of hashing an element and finding its register's span, as a number of elements.
+const PLACE_ELEMENTS: u64 = 4;
+
+const HEADER: Range<u64> = 0..HEADER_BYTES as u64;
 
 fn pfadd(call: &mut Call) -> Result<Reply, Failure> {
     let [key, elements @ ..] = call.args() else { unreachable!("the arity is checked") };
     let opened = call.open(key)?;
-    let old = opened.string()?.cloned().map(|old| call.read(&old, 0..old.len())).transpose()?;
+    if let Some(spans) = raise_in_place(call, opened.string()?, elements)? {
+        let patches = spans.into_patches(call);
+        if !patches.is_empty() {
+            call.patch(opened, &patches)?;
+        }
+        return Ok(Reply::Integer((!patches.is_empty()).into()));
+    }
+    let old = opened.string()?.map(|old| read(call, old)).transpose()?;
     let mut sketch = old.as_ref().map_or_else(|| Ok(Sketch::new()), |old| Sketch::parse(old))?;
     let mut raised = 0;
     for element in elements {
@@ -49,7 +66,7 @@ fn pfadd(call: &mut Call) -> Result<Reply, Failure> {
         match (first, last) {
             // Only the chunks between the first and the last changed byte are written.
             (Some(first), Some(last)) if old.len() == new.len() => {
-                call.patch(opened, first as u64, &new.slice(first..=last))?;
+                call.patch(opened, &[(first as u64, new.slice(first..=last))])?;
             }
             _ => call.update(opened, &new)?,
         }
@@ -57,25 +74,58 @@ fn pfadd(call: &mut Call) -> Result<Reply, Failure> {
     Ok(Reply::Integer((raised > 0).into()))
 }
 
-/// Estimates the number of elements. Uses the estimate that Redis may have cached in the value, but
-/// can't cache a new one, because this is a read.
+/// Adds elements to a dense HyperLogLog, of which it reads only the header and their registers.
+/// Returns `None` if the whole value has to be decoded.
+fn raise_in_place(
+    call: &mut Call,
+    value: Option<&Stored>,
+    elements: &[Bytes],
+) -> Result<Option<Spans>, Failure> {
+    let may_be_dense = matches!(value, Some(Stored::Chunked(chunked)) if chunked.len == DENSE_BYTES as u64);
+    if !may_be_dense || call.has_first_prices() {
+        return Ok(None);
+    }
+    call.spend_on_elements(PLACE_ELEMENTS * elements.len() as u64)?;
+    let places = Vec::from_iter(elements.iter().map(|element| place(element)));
+    let parts = iter::once(HEADER).chain(places.iter().map(|(register, _)| register_bytes(*register)));
+    let mut spans = Spans::read(call, value, parts.collect(), 0, false)?;
+    if !is_dense(&spans.at(0).text, DENSE_BYTES)? {
+        return Ok(None);
+    }
+    for (register, value) in places {
+        let position = register_bytes(register).start;
+        let span = spans.at(position);
+        span.has_changed |= raise_in(&mut span.text[(position - span.start) as usize..], register, value);
+    }
+    if spans.has_changed() {
+        let header = spans.at(0);
+        header.has_changed |= outdate(&mut header.text);
+    }
+    Ok(Some(spans))
+}
+
+/// Estimates the number of elements. Uses the estimate that Redis may have stored in the value, but
+/// can't store a new one, because this is a read.
 fn pfcount(call: &mut Call) -> Result<Reply, Failure> {
     let keys = call.args();
-    if let [key] = keys {
-        // Without an estimate, the merge counts the hit.
-        let Some(head) = call.peek(key)? else {
-            call.count_lookup(false);
-            return Ok(Reply::Integer(0));
-        };
-        let value = head.into_string()?;
-        let value = call.read(&value, 0..value.len())?;
-        if let Some(estimate) = kept_estimate(&value)? {
-            call.count_lookup(true);
-            return Ok(Reply::length(estimate));
-        }
+    let [key] = keys else { return Ok(Reply::length(estimate(&merge(call, keys)?.0))) };
+    let Some(value) = call.string(key)? else { return Ok(Reply::Integer(0)) };
+    call.estimate(&value, count).map(Reply::length)
+}
+
+fn count(call: &mut Call, value: &Stored) -> Result<u64, Failure> {
+    let text = read(call, value)?;
+    if let Some(estimate) = kept_estimate(&text)? {
+        return Ok(estimate);
     }
-    let (values, _) = merge(call, keys)?;
-    Ok(Reply::length(estimate(&values)))
+    if call.has_first_prices() {
+        // Level 1 pays for loading the key a second time.
+        call.peek(&call.args()[0])?;
+        load(call, Some(value))?;
+    } else {
+        call.spend(REGISTERS_STEPS)?;
+    }
+    Ok(estimate_encoded(&text)?)
 }
 
 fn pfmerge(call: &mut Call) -> Result<Reply, Failure> {
@@ -112,6 +162,13 @@ fn merge(call: &mut Call, keys: &[Bytes]) -> Result<(Vec<u8>, bool), Failure> {
 fn load(call: &mut Call, value: Option<&Stored>) -> Result<Option<Sketch>, Failure> {
     let Some(value) = value else { return Ok(None) };
     call.spend(REGISTERS_STEPS)?;
-    let value = call.read(value, 0..value.len())?;
-    Ok(Some(Sketch::parse(&value)?))
+    Ok(Some(Sketch::parse(&read(call, value)?)?))
+}
+
+/// Reads a whole HyperLogLog. A long string of another kind is refused by its header.
+fn read(call: &mut Call, value: &Stored) -> Result<Bytes, Failure> {
+    if value.len() > DENSE_BYTES as u64 && !call.has_first_prices() {
+        is_dense(&call.read(value, HEADER)?, value.len() as usize)?;
+    }
+    call.read(value, 0..value.len())
 }

@@ -250,7 +250,7 @@ fn append(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let opened = call.open(&args[0])?;
     let end = opened.string()?.map_or(0, Stored::len);
-    call.patch(opened, end, &args[1]).map(Reply::length)
+    call.patch(opened, &[(end, args[1].clone())]).map(Reply::length)
 }
 
 fn strlen(call: &mut Call) -> Result<Reply, Failure> {
@@ -345,7 +345,7 @@ fn setrange(call: &mut Call) -> Result<Reply, Failure> {
         // An empty value neither creates the key nor fills it with zeros.
         return Ok(Reply::length(opened.string()?.map_or(0, Stored::len)));
     }
-    call.patch(opened, offset, &args[2]).map(Reply::length)
+    call.patch(opened, &[(offset, args[2].clone())]).map(Reply::length)
 }
 
 fn incrbyfloat(call: &mut Call) -> Result<Reply, Failure> {

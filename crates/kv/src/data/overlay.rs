@@ -262,7 +262,7 @@ impl<'a> Overlay<'a> {
         self.ledger.set(database, self.savepoints.len(), Counts::default());
     }
 
-    /// Writes bytes into the value of a user key whose current record is `old`. Zeros fill a gap
+    /// Writes bytes at offsets of a user key whose current record is `old`. Zeros fill a gap
     /// after the value's end. Writes only the head record and the chunks that change.
     ///
     /// The key must get a new revision, because [cached strings](crate::LongString) depend on it.
@@ -271,20 +271,21 @@ impl<'a> Overlay<'a> {
         store_key: Bytes,
         user_key: &[u8],
         old: Option<&Head>,
-        offset: u64,
-        bytes: &Bytes,
+        parts: &[(u64, Bytes)],
     ) -> Result<(), StoreError> {
-        let value = match old.map(|old| &old.value) {
-            None if offset == 0 => self.store_value(bytes),
-            None => self.store_value(&patched(&[], offset as usize, bytes)),
-            Some(Value::String(Stored::Inline(old))) => {
-                self.store_value(&patched(old, offset as usize, bytes))
-            }
-            Some(Value::String(Stored::Chunked(old))) => {
-                Stored::Chunked(self.patch_chunks(*old, offset, bytes)?)
-            }
-            Some(_) => panic!("only a string that isn't sparse is patched"),
+        let mut value = match old.map(|old| &old.value) {
+            None => Stored::Inline(Bytes::new()),
+            Some(Value::String(old)) => old.clone(),
+            Some(Value::Collection(_)) => panic!("only a string is patched"),
         };
+        for (offset, bytes) in parts {
+            value = match value {
+                Stored::Inline(old) if old.is_empty() && *offset == 0 => self.store_value(bytes),
+                Stored::Inline(old) => self.store_value(&patched(&old, *offset as usize, bytes)),
+                Stored::Chunked(old) => Stored::Chunked(self.patch_chunks(old, *offset, bytes)?),
+                Stored::Sparse(_) => panic!("a sparse string has no chunks to patch"),
+            };
+        }
         self.put_value(store_key, user_key, old, Value::String(value), old.and_then(|old| old.expiry))
     }
 

@@ -29,6 +29,10 @@ const FORM_EXPIRY: u8 = 0x20;
 const FORM_WAKE: u8 = 0x40;
 const FORM_LONG_KEY: u8 = 0x80;
 
+/// A read of up to this many chunks loads them into the record cache. A longer one scans those that
+/// aren't cached, which is faster and evicts no records.
+const LOOKUPS_MAX: u32 = 32;
+
 /// A unique, increasing number for each command that changes keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Revision(pub(crate) u64);
@@ -364,29 +368,35 @@ impl Chunked {
         Ok(chunk)
     }
 
-    /// Reads the chunks `first` to `last` with one scan, and joins them.
+    /// Joins the chunks `first` to `last`. Neither the bytes nor an error depend on what's cached.
     fn chunks(&self, reader: &dyn Reader, first: u32, last: u32) -> Result<Bytes, StoreError> {
-        let mut next = first;
-        let mut out = Vec::new();
-        let (from, to) = (chunk_key(self.id, first), chunk_key(self.id, last + 1));
-        try_scan(reader, &from, &to, |key, chunk| {
-            if *key != chunk_key(self.id, next) {
-                return Err(self.missing(next));
-            }
-            self.check(next, &chunk)?;
-            if next == first {
+        let (mut next, mut out) = (first, Vec::new());
+        let mut append = |number: u32, chunk: &[u8]| {
+            self.check(number, chunk)?;
+            if number == first {
                 // Memory is reserved only after the first chunk was found, because the length may
                 // be corrupt.
                 out.reserve_exact((last - first + 1) as usize * CHUNK_BYTES);
             }
-            out.extend_from_slice(&chunk);
-            next += 1;
-            Ok(())
-        })?;
-        if next <= last {
-            return Err(self.missing(next));
+            out.extend_from_slice(chunk);
+            Ok::<_, StoreError>(number + 1)
+        };
+        while next <= last {
+            next = match reader.get_cached(&chunk_key(self.id, next))? {
+                Some(chunk) => append(next, &chunk)?,
+                None if last - first < LOOKUPS_MAX => append(next, &self.chunk(reader, next)?)?,
+                None => break,
+            };
         }
-        Ok(out.into())
+        if next <= last {
+            try_scan(reader, &chunk_key(self.id, next), &chunk_key(self.id, last + 1), |key, chunk| {
+                if *key == chunk_key(self.id, next) {
+                    next = append(next, &chunk)?;
+                }
+                Ok(())
+            })?;
+        }
+        if next <= last { Err(self.missing(next)) } else { Ok(out.into()) }
     }
 
     /// Refuses a chunk of the wrong size.

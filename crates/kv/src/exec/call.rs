@@ -381,7 +381,7 @@ impl<'a, 's> Call<'a, 's> {
     }
 
     pub(crate) fn read(&mut self, value: &Stored, part: Range<u64>) -> Result<Bytes, Failure> {
-        self.spend((part.end - part.start) / CHUNK_BYTES as u64)?;
+        self.spend_on_string(value, &part)?;
         match value {
             Stored::Inline(bytes) if self.budget.may_share(bytes.len()) => {
                 Ok(bytes.slice(part.start as usize..part.end as usize))

@@ -113,7 +113,7 @@ impl Prefetch {
     }
 }
 
-/// A reader that ends a dry run with an error after some records, or at its first scan.
+/// A reader that ends a dry run with an error after some records, or when it reads a range.
 struct FewRecords<'a> {
     store: &'a dyn Reader,
     left: Cell<usize>,
@@ -124,6 +124,10 @@ impl Reader for FewRecords<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.left.set(self.left.get().checked_sub(1).ok_or(StoreError::Abandoned)?);
         self.store.get(key)
+    }
+
+    fn get_cached(&self, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Err(StoreError::Abandoned)
     }
 
     fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {

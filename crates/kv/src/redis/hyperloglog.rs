@@ -4,6 +4,8 @@
 //! `docs/formats.md`. A new value starts out sparse and becomes dense under the same conditions as
 //! in Redis.
 
+use std::ops::Range;
+
 use crate::CommandError;
 
 const REGISTERS: usize = 1 << 14;
@@ -12,7 +14,7 @@ const REGISTER_BITS: usize = 6;
 const VALUE_BITS: usize = 50;
 
 const MAGIC: &[u8] = b"HYLL";
-const HEADER_BYTES: usize = 16;
+pub(crate) const HEADER_BYTES: usize = 16;
 /// Position of the header's byte that says whether the registers are dense or sparse.
 const FORM: usize = 4;
 const DENSE: u8 = 0;
@@ -24,7 +26,7 @@ const ESTIMATE: usize = 8;
 const OUTDATED: u8 = 0x80;
 
 /// Length of a value in the dense form.
-const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
+pub(crate) const DENSE_BYTES: usize = HEADER_BYTES + REGISTERS * REGISTER_BITS / 8;
 /// Length up to which a value stays in the sparse form.
 const SPARSE_BYTES_MAX: usize = 3000;
 
@@ -58,15 +60,27 @@ fn hash(bytes: &[u8]) -> u64 {
 
 /// Returns the estimate in a value's header, if it's up to date.
 pub(crate) fn kept_estimate(value: &[u8]) -> Result<Option<u64>, CommandError> {
-    let header = check_header(value)?;
+    let header = check_header(value, value.len())?;
     let estimate = header[ESTIMATE..].iter().rfold(0, |number, byte| number << 8 | u64::from(*byte));
     Ok(Some(estimate).filter(|_| header[HEADER_BYTES - 1] & OUTDATED == 0))
 }
 
-fn check_header(value: &[u8]) -> Result<&[u8; HEADER_BYTES], CommandError> {
-    let header = value.first_chunk().filter(|header| header.starts_with(MAGIC)).ok_or(NO_SKETCH)?;
+/// Whether a value of `len` bytes that begins with `start` has the dense form.
+pub(crate) fn is_dense(start: &[u8], len: usize) -> Result<bool, CommandError> {
+    Ok(check_header(start, len)?[FORM] == DENSE)
+}
+
+/// Marks the estimate in a header as outdated. Returns whether it was up to date.
+pub(crate) fn outdate(header: &mut [u8]) -> bool {
+    let was_current = header[HEADER_BYTES - 1] & OUTDATED == 0;
+    header[HEADER_BYTES - 1] |= OUTDATED;
+    was_current
+}
+
+fn check_header(start: &[u8], len: usize) -> Result<&[u8; HEADER_BYTES], CommandError> {
+    let header = start.first_chunk().filter(|header| header.starts_with(MAGIC)).ok_or(NO_SKETCH)?;
     let is_known = match header[FORM] {
-        DENSE => value.len() == DENSE_BYTES,
+        DENSE => len == DENSE_BYTES,
         SPARSE => true,
         _ => false,
     };
@@ -103,7 +117,7 @@ impl Sketch {
     }
 
     pub(crate) fn parse(value: &[u8]) -> Result<Sketch, CommandError> {
-        let header = *check_header(value)?;
+        let header = *check_header(value, value.len())?;
         let registers = &value[HEADER_BYTES..];
         let registers = match header[FORM] {
             DENSE => Registers::Dense(registers.to_vec()),
@@ -145,7 +159,7 @@ impl Sketch {
     }
 
     pub(crate) fn outdate(&mut self) {
-        self.header[HEADER_BYTES - 1] |= OUTDATED;
+        outdate(&mut self.header);
     }
 
     pub(crate) fn make_dense(&mut self) {
@@ -162,28 +176,40 @@ impl Sketch {
     pub(crate) fn values(&self) -> Vec<u8> {
         match &self.registers {
             Registers::Sparse(runs) => runs.values.clone(),
-            Registers::Dense(registers) => {
-                let (triples, _) = registers.as_chunks();
-                let values = triples.iter().flat_map(|&[low, middle, high]| {
-                    [low, low >> 6 | middle << 2, middle >> 4 | high << 4, high >> 2]
-                });
-                values.map(|value| value & 0x3f).collect()
-            }
+            Registers::Dense(registers) => unpack(registers),
         }
     }
 }
 
+/// Converts dense registers to one byte each.
+fn unpack(registers: &[u8]) -> Vec<u8> {
+    let spread = |&[low, middle, high]: &[u8; 3]| {
+        let bits = u32::from_le_bytes([low, middle, high, 0]);
+        (bits & 0x3f | bits << 2 & 0x3f00 | bits << 4 & 0x3f_0000 | bits << 6 & 0x3f00_0000).to_le_bytes()
+    };
+    Vec::from_iter(registers.as_chunks().0.iter().map(spread)).into_flattened()
+}
+
+/// Positions of the one or two bytes of a dense value that contain a register.
+pub(crate) fn register_bytes(register: usize) -> Range<u64> {
+    let bit = (8 * HEADER_BYTES + register * REGISTER_BITS) as u64;
+    bit / 8..(bit + REGISTER_BITS as u64).div_ceil(8)
+}
+
 fn raise_dense(registers: &mut [u8], register: usize, value: u8) -> bool {
-    let (byte, shift) = (register * REGISTER_BITS / 8, register * REGISTER_BITS % 8);
-    // The last register ends in the last byte, so there's no next byte.
-    let high = registers.get(byte + 1).copied().unwrap_or(0);
-    let pair = u16::from_le_bytes([registers[byte], high]);
+    raise_in(&mut registers[register * REGISTER_BITS / 8..], register, value)
+}
+
+/// Like [`Sketch::raise`], on a part of a dense value that begins with the [`register_bytes`].
+pub(crate) fn raise_in(bytes: &mut [u8], register: usize, value: u8) -> bool {
+    let shift = register * REGISTER_BITS % 8;
+    let pair = u16::from_le_bytes([bytes[0], bytes.get(1).copied().unwrap_or(0)]);
     if (pair >> shift) as u8 & 0x3f >= value {
         return false;
     }
     let [low, high] = (pair & !(0x3f << shift) | u16::from(value) << shift).to_le_bytes();
-    registers[byte] = low;
-    if let Some(next) = registers.get_mut(byte + 1) {
+    bytes[0] = low;
+    if let Some(next) = bytes.get_mut(1) {
         *next = high;
     }
     true
@@ -232,11 +258,10 @@ impl Run {
             value => out.push(Run::VALUE | (value - 1) << 2 | len as u8),
         }
     }
-}
 
-impl Runs {
-    fn parse(mut bytes: &[u8]) -> Option<Runs> {
-        let mut runs = Runs::default();
+    /// Visits encoded runs. Returns `None` unless they cover exactly all registers.
+    fn visit_all(mut bytes: &[u8], mut visit: impl FnMut(Run)) -> Option<()> {
+        let mut left = REGISTERS;
         while let [first, rest @ ..] = bytes {
             let run;
             (run, bytes) = match first >> 6 {
@@ -248,12 +273,18 @@ impl Runs {
                 }
                 _ => (Run { len: usize::from(first & 3) + 1, value: (first >> 2 & 0x1f) + 1 }, rest),
             };
-            runs.push(run);
-            if runs.values.len() > REGISTERS {
-                return None;
-            }
+            left = left.checked_sub(run.len)?;
+            visit(run);
         }
-        (runs.values.len() == REGISTERS).then_some(runs)
+        (left == 0).then_some(())
+    }
+}
+
+impl Runs {
+    fn parse(bytes: &[u8]) -> Option<Runs> {
+        let mut runs = Runs::default();
+        Run::visit_all(bytes, |run| runs.push(run))?;
+        Some(runs)
     }
 
     fn push(&mut self, run: Run) {
@@ -301,12 +332,31 @@ impl Runs {
     }
 }
 
-/// Estimates the number of different elements from the values of all registers: Otmar Ertl, "New
-/// cardinality estimation algorithms for HyperLogLog sketches", arXiv:1702.01284, algorithm 6.
+/// The number of registers with each value.
+type Histogram = [u32; 1 << REGISTER_BITS];
+
+/// Estimates the number of different elements in an encoded value, without expanding its runs.
+pub(crate) fn estimate_encoded(value: &[u8]) -> Result<u64, CommandError> {
+    if is_dense(value, value.len())? {
+        return Ok(estimate(&unpack(&value[HEADER_BYTES..])));
+    }
+    let mut numbers: Histogram = [0; _];
+    let count = |run: Run| numbers[usize::from(run.value)] += run.len as u32;
+    Run::visit_all(&value[HEADER_BYTES..], count).ok_or(CORRUPT)?;
+    Ok(estimate_histogram(&numbers))
+}
+
+/// Estimates the number of different elements from the values of all registers.
 pub(crate) fn estimate(values: &[u8]) -> u64 {
-    const HALF_OF_INVERSE_LN_2: f64 = 0.721_347_520_444_481_7;
-    let mut numbers = [0_u32; 1 << REGISTER_BITS];
+    let mut numbers: Histogram = [0; _];
     values.iter().for_each(|value| numbers[usize::from(*value)] += 1);
+    estimate_histogram(&numbers)
+}
+
+/// Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", arXiv:1702.01284,
+/// algorithm 6.
+fn estimate_histogram(numbers: &Histogram) -> u64 {
+    const HALF_OF_INVERSE_LN_2: f64 = 0.721_347_520_444_481_7;
     let all = REGISTERS as f64;
     let mut sum = all * tau((all - f64::from(numbers[VALUE_BITS + 1])) / all);
     for number in numbers[1..=VALUE_BITS].iter().rev() {

@@ -49,7 +49,7 @@ pub(super) fn bitop(call: &mut Call) -> Result<Reply, Failure> {
         call.write_sparse(opened, bitmap)?;
         return Ok(Reply::length(len));
     }
-    // Combining a chunk takes twice as long as reading it, which is counted separately.
+    // This is the work of combining the chunks. Reading them is counted separately.
     call.spend(2 * all / CHUNK_BYTES as u64)?;
     let result = operator.apply(values.iter().map(|value| call.read(value, 0..value.len())), len as usize)?;
     call.write(opened, &result.into())?;
@@ -86,7 +86,7 @@ impl Operator {
             blocks.extend((0..len.div_ceil(BLOCK)).map(|number| (number, Vec::new())));
         }
         for (source, value) in sources.iter().enumerate() {
-            call.visit_stored(value, 0..value.len(), &mut |call, start, text| {
+            let mut add = |call: &mut Call, start: u64, text: Bytes| -> Result<bool, Failure> {
                 bytes += text.len();
                 call.check_memory(bytes)?;
                 call.spend((text.len() as u64).div_ceil(BLOCK))?;
@@ -94,7 +94,14 @@ impl Operator {
                     blocks.entry(number).or_default().push((source, text.slice_ref(block)));
                 }
                 Ok(true)
-            })?;
+            };
+            if let Stored::Sparse(bitmap) = value {
+                bitmap.visit(call, 0..value.len(), &mut add)?;
+            } else {
+                // Pieces would end in the middle of blocks.
+                let text = call.read(value, 0..value.len())?;
+                add(call, 0, text)?;
+            }
         }
         let mut result = Vec::with_capacity(blocks.len());
         for (number, found) in blocks {

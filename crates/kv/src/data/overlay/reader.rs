@@ -127,6 +127,13 @@ impl Reader for Overlay<'_> {
         }
     }
 
+    fn get_cached(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        match self.batch.get(key).record() {
+            Some(record) => Ok(record.map(Bytes::copy_from_slice)),
+            None => self.store.get_cached(key),
+        }
+    }
+
     fn is_cold(&self) -> bool {
         self.store.is_cold()
     }

@@ -11,7 +11,12 @@ use crate::{
         collection::{Bitmap, VisitPart},
         record::{Stored, Value},
     },
+    store::layout::CHUNK_BYTES,
 };
+
+const CHUNK: u64 = CHUNK_BYTES as u64;
+/// Maximum length of a visited piece, which fits into the CPU's cache.
+const PIECE_BYTES_MAX: u64 = 64 * CHUNK;
 
 impl Call<'_, '_> {
     /// Visits a part of a string, in one or more pieces. The bytes between the pieces are zeros.
@@ -24,8 +29,18 @@ impl Call<'_, '_> {
         if let Stored::Sparse(bitmap) = value {
             return bitmap.visit(self, part, visit);
         }
-        let bytes = self.read(value, part.clone())?;
-        visit(self, part.start, bytes).map(drop)
+        // The pieces grow, so that a search which ends early reads little.
+        let mut piece_bytes = if self.has_first_prices() { value.len() } else { CHUNK };
+        let mut start = part.start;
+        loop {
+            let end = part.end.min(start / CHUNK * CHUNK + piece_bytes);
+            let piece = self.read(value, start..end)?;
+            if !visit(self, start, piece)? || end == part.end {
+                return Ok(());
+            }
+            start = end;
+            piece_bytes = PIECE_BYTES_MAX.min(4 * piece_bytes);
+        }
     }
 
     /// Whether a bitmap must be sparse once it has at least `len` bytes.

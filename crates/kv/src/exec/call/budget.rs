@@ -151,6 +151,12 @@ impl Call<'_, '_> {
         self.check_budget()
     }
 
+    /// Whether the command has to take exactly the steps of feature level 1, and so can't skip any
+    /// of that level's work. A read outside the log always can.
+    pub(crate) fn has_first_prices(&self) -> bool {
+        self.level() == crate::FeatureLevel::FIRST && self.is_in_log()
+    }
+
     /// Returns steps that the command has [spent](Call::spend) to a write's budget.
     pub(crate) fn refund(&mut self, steps: u64) {
         if let State::Log(state) = &mut self.state {

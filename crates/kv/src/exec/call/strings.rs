@@ -1,4 +1,6 @@
-//! Builds replies from whole string values.
+//! The prices and caches of string reads, and replies with whole strings.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 
@@ -9,6 +11,10 @@ use crate::{
     exec::spec::READONLY,
     store::layout::CHUNK_BYTES,
 };
+
+/// Work of copying a whole chunk, in addition to one step for its lookup. It includes the page
+/// faults of a long buffer.
+const COPY_STEPS_PER_CHUNK: u64 = 3;
 
 impl Call<'_, '_> {
     /// Replies with a string, or nil.
@@ -26,6 +32,39 @@ impl Call<'_, '_> {
             replies.push(value.map_or(Ok(Reply::Nil), |value| self.whole(value))?);
         }
         Ok(Reply::Array(replies))
+    }
+
+    /// Counts the work of reading a part of a string: looking up its chunks, and copying them.
+    pub(super) fn spend_on_string(&mut self, value: &Stored, part: &Range<u64>) -> Result<(), Failure> {
+        const CHUNK: u64 = CHUNK_BYTES as u64;
+        let bytes = part.end - part.start;
+        let copying = COPY_STEPS_PER_CHUNK * bytes / CHUNK;
+        self.spend(match value {
+            _ if self.has_first_prices() => bytes / CHUNK,
+            Stored::Inline(_) => bytes / CHUNK,
+            Stored::Chunked(_) => copying + part.end.div_ceil(CHUNK) - part.start / CHUNK,
+            // Its pages are counted as they are read.
+            Stored::Sparse(_) => copying,
+        })
+    }
+
+    /// Returns the estimate of a HyperLogLog. Only a read outside the log may take it from the
+    /// cache instead of calling `compute`, because that saves steps.
+    pub(crate) fn estimate(
+        &mut self,
+        value: &Stored,
+        compute: fn(&mut Call, &Stored) -> Result<u64, Failure>,
+    ) -> Result<u64, Failure> {
+        let version = if let Stored::Chunked(chunked) = value { chunked.long_string() } else { None };
+        let (&State::View(view, _), Some(version)) = (&self.state, version) else {
+            return compute(self, value);
+        };
+        if let Some(estimate) = view.cached_estimate(version) {
+            return Ok(estimate);
+        }
+        let estimate = compute(self, value)?;
+        view.cache_estimate(version, estimate);
+        Ok(estimate)
     }
 
     fn whole(&mut self, value: Stored) -> Result<Reply, Failure> {
@@ -54,7 +93,7 @@ impl Call<'_, '_> {
             Stored::Chunked(_) => {
                 // No client of this server needs the value, but all replicas must count the same
                 // steps.
-                self.spend(value.len() / CHUNK_BYTES as u64)?;
+                self.spend_on_string(&value, &(0..value.len()))?;
                 Ok(Reply::Nil)
             }
         }

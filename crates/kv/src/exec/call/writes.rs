@@ -173,21 +173,17 @@ impl Call<'_, '_> {
         self.check_budget()
     }
 
-    /// Writes bytes into a string at an offset, and returns the string's new length. A missing key
-    /// is an empty string, and zeros fill a gap after its end.
-    pub(crate) fn patch(
-        &mut self,
-        mut opened: OpenKey<'_>,
-        offset: u64,
-        bytes: &Bytes,
-    ) -> Result<u64, Failure> {
+    /// Writes bytes into a string at several offsets, and returns the string's new length. A
+    /// missing key is an empty string, and zeros fill a gap after its end.
+    pub(crate) fn patch(&mut self, mut opened: OpenKey<'_>, parts: &[(u64, Bytes)]) -> Result<u64, Failure> {
         if let Some(Stored::Sparse(_)) = opened.string()? {
-            return self.patch_sparse(opened, &[(offset, bytes.clone())]);
+            return self.patch_sparse(opened, parts);
         }
-        let len = opened.string()?.map_or(0, Stored::len).max(offset.saturating_add(bytes.len() as u64));
+        let ends = parts.iter().map(|(offset, bytes)| offset.saturating_add(bytes.len() as u64));
+        let len = ends.fold(opened.string()?.map_or(0, Stored::len), u64::max);
         self.check_limits(opened.key, len)?;
         self.notify_new(&mut opened);
-        self.log().patch(opened.store_key, opened.key, opened.head.as_ref(), offset, bytes)?;
+        self.log().patch(opened.store_key, opened.key, opened.head.as_ref(), parts)?;
         self.notify(opened.key);
         self.check_budget()?;
         Ok(len)

@@ -274,6 +274,22 @@ impl<R: Reader> Reader for Bounded<'_, R> {
         counted
     }
 
+    fn get_cached(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        let record = self.reader.get_cached(key)?;
+        if record.is_some() {
+            self.count()?;
+        }
+        Ok(record)
+    }
+
+    fn cached_estimate(&self, string: LongString) -> Option<u64> {
+        self.reader.cached_estimate(string)
+    }
+
+    fn cache_estimate(&self, string: LongString, estimate: u64) {
+        self.reader.cache_estimate(string, estimate);
+    }
+
     fn long_string(&self, string: LongString) -> Result<Option<Bytes>, StoreError> {
         self.check()?;
         let bytes = self.reader.long_string(string)?;

@@ -66,8 +66,7 @@ impl Generation {
         key: &[u8],
         view: Option<&ReadPoint>,
     ) -> Result<Option<Bytes>, StoreError> {
-        let last = view.map_or(NEWEST, |view| view.hold.last);
-        if let Some(record) = self.records.get(key, last).or_else(|| view?.hold.get(key)) {
+        if let Some(record) = self.in_memory(key, view) {
             return Ok(record.map(Bytes::from_owner));
         }
         if !is_key(key) {
@@ -81,6 +80,13 @@ impl Generation {
         let record = record.map_err(|error| self.read_error(&error))?;
         self.records.insert_clean(key, record.clone(), flushed);
         Ok(record.map(Bytes::from_owner))
+    }
+
+    /// Like [`Generation::get`], but returns `None` instead of searching the tree.
+    #[inline(always)]
+    pub(in crate::state) fn in_memory(&self, key: &[u8], view: Option<&ReadPoint>) -> Option<Option<Record>> {
+        let last = view.map_or(NEWEST, |view| view.hold.last);
+        self.records.get(key, last).or_else(|| view?.hold.get(key))
     }
 
     /// Implements [`Reader::long_string`](pontoon_kv::Reader::long_string).
@@ -107,8 +113,17 @@ impl Generation {
         view: Option<&ReadPoint>,
     ) -> Result<Option<Record>, StoreError> {
         let mut joined: Record = iter::repeat_n(0, string.bytes()).collect();
-        let mut parts = Arc::get_mut(&mut joined).expect("it isn't shared yet").chunks_mut(CHUNK_BYTES);
-        let mut copied = 0;
+        let mut parts =
+            Arc::get_mut(&mut joined).expect("it isn't shared yet").chunks_mut(CHUNK_BYTES).peekable();
+        let (last, mut copied) = (view.map_or(NEWEST, |view| view.hold.last), 0);
+        // The chunks aren't marked as used, because the joined string takes their place.
+        while let Some(Some(chunk)) = self.records.peek(string.chunk_key(copied).as_ref(), last)
+            && let Some(part) = parts.next_if(|part| part.len() == chunk.len())
+        {
+            part.copy_from_slice(&chunk);
+            copied += 1;
+        }
+        let (from, to) = (string.chunk_key(copied), string.chunk_key(string.chunks()));
         let mut copy = |key: Bytes, chunk: Bytes| match parts.next() {
             Some(part) if key == string.chunk_key(copied).as_ref() && chunk.len() == part.len() => {
                 part.copy_from_slice(&chunk);
@@ -117,7 +132,6 @@ impl Generation {
             }
             _ => false,
         };
-        let (from, to) = (string.chunk_key(0), string.chunk_key(string.chunks()));
         let mut blobs = ReadAhead::new(&self.blobs, to.as_ref());
         let resolve: Resolve<'_> = &mut |key, value, seqno| blobs.resolve(key, value, seqno);
         self.scan_with(from.as_ref(), to.as_ref(), view, resolve, &mut copy)?;

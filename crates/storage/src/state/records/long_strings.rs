@@ -1,4 +1,4 @@
-//! Caches reassembled long strings in the record table, under the same memory limit.
+//! Caches reassembled long strings and HyperLogLog estimates in the record table, under its limit.
 //!
 //! Strings are keyed by [immutable version](LongString), so writes don't need to invalidate them.
 //! Stale versions are evicted like any other unused record.
@@ -32,6 +32,21 @@ impl Records {
         // The short scan of a write isn't enough, because a string can displace thousands of keys.
         self.evict_excess_of(self.shard(hash));
     }
+
+    pub(in crate::state) fn estimate(&self, string: LongString) -> Option<u64> {
+        let record = self.get(&estimate_key_of(string), NEWEST)??;
+        record.first_chunk().copied().map(u64::from_le_bytes)
+    }
+
+    pub(in crate::state) fn insert_estimate(&self, string: LongString, estimate: u64) {
+        self.insert_clean(&estimate_key_of(string), Some(estimate.to_le_bytes().into()), self.flushed());
+    }
+}
+
+fn estimate_key_of(string: LongString) -> [u8; 18] {
+    let mut key = [0; 18];
+    key[..17].copy_from_slice(&key_of(string));
+    key
 }
 
 /// Returns a key that no record has, because the data never uses the prefix [`POSITION_KEY`].
