@@ -154,3 +154,74 @@ fn lua_pays_for_arithmetic_on_strings() {
     assert!(price("'0.1'") > 3 * price("0.1"));
     assert!(price("'1e-308'") > 10 * price("1e-308"));
 }
+
+#[test]
+fn reading_a_string_costs_four_steps_per_chunk() {
+    for (mut group, price) in [(Group::at_level(FeatureLevel::FIRST), 1), (Group::new(), 4)] {
+        let [short, long] = [200, 300].map(|chunks| {
+            group.execute(set("k", vec![1; chunks * pontoon_kv::layout::CHUNK_BYTES]));
+            steps(&mut group, command("BITCOUNT k"))
+        });
+        assert_eq!(long - short, 100 * (price + 1), "counting takes one more");
+    }
+}
+
+#[test]
+fn adjacent_fields_share_the_price_of_their_chunk() {
+    let mut group = Group::new();
+    group.execute(set("k", vec![0; 100_000]));
+    let fields = String::from_iter((0..1_000).map(|at| format!(" SET u8 #{} 1", 4 * at)));
+    assert!(steps(&mut group, command(&format!("BITFIELD k{fields}"))) < 100);
+}
+
+/// Runs lines at the first and the newest level, which must reply alike. Returns the steps of the
+/// last line at each level.
+fn compare_levels(lines: &[String]) -> [u64; 2] {
+    let (mut groups, mut before) = ([Group::at_level(FeatureLevel::FIRST), Group::new()], [0; 2]);
+    for line in lines {
+        before = groups.each_ref().map(|group| group.machine.steps());
+        let [first, newest] = groups.each_mut().map(|group| group.run(line));
+        assert!(first == newest && !matches!(first, Reply::Error(_)), "{line:.60}: {first:?}, {newest:?}");
+    }
+    [0, 1].map(|at| groups[at].machine.steps() - before[at])
+}
+
+#[test]
+fn merging_sets_gives_the_same_members_for_fewer_steps() {
+    for_seeds(0..10, |seed| {
+        let random = &mut Rng::new(seed);
+        let prefix = "m".repeat(*random.pick(&[0, 0, 70, 238]));
+        let sizes = [("a", 500), ("b", 500), ("c", *random.pick(&[3, 100, 200, 2_000]))];
+        let mut lines = Vec::from(sizes.map(|(key, len)| {
+            (0..len)
+                .fold(format!("SADD {key}"), |line, _| line + &format!(" {prefix}{}", random.below(1_500)))
+        }));
+        lines.extend(
+            ["SINTER a b c", "SINTER a a", "SDIFF a b c", "SDIFF c a", "SINTERCARD 2 a b"].map(String::from),
+        );
+        let [first, newest] = compare_levels(&lines);
+        assert!(newest < first / if prefix.is_empty() { 3 } else { 1 }, "{newest} steps, from {first}");
+    });
+}
+
+#[test]
+fn skipping_idle_consumers_gives_the_same_summary() {
+    for_seeds(0..5, |seed| {
+        let random = &mut Rng::new(seed);
+        let prefix = "c".repeat(*random.pick(&[1, 300]));
+        let fill = r#"EVAL "for id = 1, 600 do redis.call('XADD', 'k', id, 'f', 'v') end" 0"#;
+        let mut lines = Vec::from([fill, "XGROUP CREATE k g 0"].map(String::from));
+        for _ in 0..80 {
+            let (name, number) = (format!("{prefix}{}", random.below(50)), random.within((1, 30)));
+            lines.push(match random.below(6) {
+                0 => format!("XGROUP CREATECONSUMER k g {name}"),
+                1 => format!("XGROUP DELCONSUMER k g {name}"),
+                2 => format!("XNACK k g FAIL IDS 1 {number}"),
+                _ => format!("XREADGROUP GROUP g {name} COUNT {number} STREAMS k >"),
+            });
+            lines.push("XPENDING k g".to_owned());
+        }
+        let [first, newest] = compare_levels(&lines);
+        assert!(newest < first, "{newest} steps, from {first}");
+    });
+}

@@ -322,7 +322,7 @@ fn positions(
     compared_max: u64,
 ) -> Result<Vec<u64>, Failure> {
     let (mut compared, mut found) = (0, Vec::new());
-    list.compare(call, wanted, direction, &mut |is_equal| {
+    list.compare(call, wanted, direction, |is_equal| {
         if is_equal {
             let from_end = (list.len() - 1).saturating_sub(compared);
             found.push(if direction == Direction::Forward { compared } else { from_end });

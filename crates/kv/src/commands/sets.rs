@@ -11,10 +11,10 @@ use super::{
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    data::collection::{Kind, Table},
+    data::collection::{Cursor, Kind, Table},
     exec::{call::OpenKey, spec::*},
     redis::numbers::{parse_integer, parse_unsigned},
-    store::PREFETCHED_AT_ONCE,
+    store::{PREFETCHED_AT_ONCE, layout::TREE_PAGE_BYTES_MAX},
 };
 
 const READS: Class = class(&[READONLY]).of(Categories::SET);
@@ -241,10 +241,20 @@ fn combine(call: &mut Call, how: Combine, keys: &[Bytes], visit: Visit) -> Resul
     let others = if how == Combine::Union { &[] } else { &sets[1..] };
     let mut goes_on = true;
     for set in &sets[..visited] {
+        // Sets in hash order are merged, if there is memory for one leaf of each.
+        let cursor_bytes = others.len() * (size_of::<Cursor>() + TREE_PAGE_BYTES_MAX);
+        let merges = set.is_sorted()
+            && !call.has_first_prices()
+            && call.check_memory(memory_bytes + cursor_bytes).is_ok();
+        let mut cursors = vec![Cursor::default(); if merges { others.len() } else { 0 }];
         set.visit(call, &mut |call, entry| {
             let member = set.member(call, entry)?;
-            for other in others {
-                if other.find(call, &member)?.is_some() != (how == Combine::Intersection) {
+            for (at, other) in others.iter().enumerate() {
+                let is_member = match cursors.get_mut(at) {
+                    Some(cursor) if other.is_sorted() => other.has_next(call, cursor, entry)?,
+                    _ => other.find(call, &member)?.is_some(),
+                };
+                if is_member != (how == Combine::Intersection) {
                     return Ok(true);
                 }
             }

@@ -51,7 +51,7 @@ pub(crate) use self::{
         next_count,
     },
     table::{Table, TableBuilder},
-    tree::Direction,
+    tree::{Cursor, Direction},
 };
 use self::{
     check::{Check, Order},

@@ -231,15 +231,29 @@ fn summary(call: &mut Call, stream: &Stream, group: &Group) -> Result<Reply, Fai
         return Ok(Reply::Array(vec![Reply::Integer(0), Reply::Nil, Reply::Nil, Reply::NullArray]));
     };
     let count = Reply::length(stream.count_pending(call, group, None)?);
-    let mut consumers = Vec::new();
-    stream.visit_consumers(call, group, &mut |call, consumer| {
-        let count = stream.count_pending(call, group, Some(consumer.number))?;
-        if count > 0 {
-            let count = Reply::Bytes(count.to_string().into());
-            consumers.push(Reply::Array(vec![call.text(consumer.name)?, count]));
-        }
+    let mut busy = Vec::new();
+    let mut add = |call: &mut Call, name: Bytes, count: u64| -> Result<(), Failure> {
+        call.reserve(name.len(), 1)?;
+        busy.push((name, count));
         Ok(())
-    })?;
+    };
+    if call.has_first_prices() {
+        stream.visit_consumers(call, group, &mut |call, consumer| {
+            let count = stream.count_pending(call, group, Some(consumer.number))?;
+            if count > 0 { add(call, consumer.name, count) } else { Ok(()) }
+        })?;
+    } else {
+        stream.visit_busy_consumers(call, group, &mut |call, consumer, count| {
+            // This pays for decoding the consumer, and for sorting it by its name.
+            call.spend(1)?;
+            add(call, consumer.name, count)
+        })?;
+        busy.sort_unstable();
+    }
+    let pair = |(name, count): (Bytes, u64)| {
+        Reply::Array(vec![Reply::Bytes(name), Reply::Bytes(count.to_string().into())])
+    };
+    let consumers = busy.into_iter().map(pair).collect();
     Ok(Reply::Array(vec![count, id_reply(call, first)?, id_reply(call, last)?, Reply::Array(consumers)]))
 }
 

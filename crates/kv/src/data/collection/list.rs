@@ -10,9 +10,6 @@ use super::{
 };
 use crate::Failure;
 
-/// Work of comparing an element, in addition to that of visiting it.
-const COMPARE_ELEMENTS: u64 = 3;
-
 #[derive(Debug)]
 pub(crate) struct List {
     pages: Pages,
@@ -75,13 +72,9 @@ impl List {
         records: &mut impl Records,
         wanted: &[u8],
         direction: Direction,
-        visit: &mut dyn FnMut(bool) -> bool,
+        visit: impl FnMut(bool) -> bool,
     ) -> Result<(), Failure> {
-        self.tree.visit(records, &self.pages, 0, direction, &mut |records, entry| {
-            records.spend_on_elements(COMPARE_ELEMENTS)?;
-            let may_equal = entry.value.len() == wanted.len();
-            Ok(visit(may_equal && self.pages.read_value(records, entry.value.clone())? == wanted))
-        })
+        self.tree.compare(records, &self.pages, wanted, direction, visit)
     }
 
     /// Skips the first `skip` elements in a direction, and visits the others until `visit` returns

@@ -9,8 +9,8 @@ use std::{iter, ops::Range};
 
 use bytes::{BufMut, Bytes};
 
-pub(super) use self::search::At;
-use self::search::{compare, count};
+use self::search::count;
+pub(super) use self::search::{At, compare};
 use super::member::LONG_BYTES;
 use crate::{
     ClusterTime, Failure, StoreError,
@@ -220,6 +220,7 @@ impl Item<'_> {
     }
 
     /// The value of an entry that is neither long nor expiring.
+    #[inline]
     pub(super) fn short_value(&self) -> Result<&[u8], Fault> {
         if self.flags == 0 { Ok(self.value) } else { Err(Fault::Malformed) }
     }

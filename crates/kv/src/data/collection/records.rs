@@ -55,6 +55,11 @@ pub(crate) trait Records {
     /// Counts the work of looking at elements that are in memory.
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure>;
 
+    /// Whether the work has to take exactly the steps of feature level 1.
+    fn has_first_prices(&self) -> bool {
+        false
+    }
+
     /// Counts the work of hashing a member.
     fn spend_on_hash(&mut self, hashed: &[u8]) -> Result<(), Failure>;
 

@@ -9,7 +9,7 @@ use super::{
     member::{hashed_key, is_whole, key_to_prefetch, member_of, member_value, tail_end},
     page::{At, Entry},
     pages::Pages,
-    tree::{Direction, Sorter, Tree, Visit, without_hash},
+    tree::{Cursor, Direction, Sorter, Tree, Visit, without_hash},
 };
 use crate::{ClusterTime, Failure, StoreError, store::layout::corrupt};
 
@@ -59,6 +59,23 @@ impl Table {
     pub(crate) fn find(&self, records: &mut impl Records, member: &[u8]) -> Result<Option<Entry>, Failure> {
         let key = hashed_key(records, member)?;
         self.tree.get(records, &self.pages, At::Key(&key))
+    }
+
+    /// Whether the entries are in the order of their hashes, rather than that of their insertion.
+    pub(crate) fn is_sorted(&self) -> bool {
+        !self.tree.is_single()
+    }
+
+    /// Whether this table has the member of another table's entry. Both tables must be sorted, and
+    /// a cursor must get the entries in order.
+    pub(crate) fn has_next(
+        &self,
+        records: &mut impl Records,
+        cursor: &mut Cursor,
+        entry: &Entry,
+    ) -> Result<bool, Failure> {
+        let (_, item) = self.tree.seek(records, &self.pages, cursor, &entry.key)?;
+        Ok(item.is_some_and(|item| entry.key == item.key))
     }
 
     /// Prefetches the pages of these members, if the state is cold.

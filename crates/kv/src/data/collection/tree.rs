@@ -4,6 +4,8 @@
 //! splits and merges are deterministic, so all replicas have identical pages.
 
 mod build;
+mod compare;
+mod cursor;
 mod edit;
 mod prefetch;
 
@@ -12,6 +14,7 @@ use std::ops::{Deref, Range};
 use bytes::Bytes;
 
 pub(super) use self::build::{Builder, SORT_ELEMENTS, Sorter};
+pub(crate) use self::cursor::Cursor;
 use super::{
     Record, Records,
     page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Item, Node, Value, items},

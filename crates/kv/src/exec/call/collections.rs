@@ -244,6 +244,10 @@ impl Records for Call<'_, '_> {
         self.log().entry.new_value_id()
     }
 
+    fn has_first_prices(&self) -> bool {
+        Call::has_first_prices(self)
+    }
+
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {
         Call::spend_on_elements(self, elements)
     }

@@ -242,7 +242,7 @@ fn count_entries(mut rest: &[u8]) -> Result<u64, Fault> {
 
 /// Compares keys like `Ord`. Most keys differ so early that a call of `memcmp` would cost more.
 #[inline]
-pub(super) fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
+pub(in crate::data::collection) fn compare(mut one: &[u8], mut other: &[u8]) -> Ordering {
     while let (Some((a, a_rest)), Some((b, b_rest))) = (one.split_first_chunk(), other.split_first_chunk()) {
         match u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b)) {
             Ordering::Equal => (one, other) = (a_rest, b_rest),

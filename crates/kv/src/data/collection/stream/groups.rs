@@ -13,7 +13,7 @@ use crate::{
     Failure,
     codec::put_varint,
     data::collection::{
-        Records,
+        Cursor, Records,
         member::{DIGEST_BYTES, LONG_BYTES, member_key, member_of, member_value},
     },
     store::layout::corrupt,
@@ -123,11 +123,22 @@ impl Stream {
         group: &Group,
         number: u32,
     ) -> Result<Consumer, Failure> {
-        let record = self.record(records, &consumer_key(group, number))?;
-        parse(record, |from| {
-            let (seen_ms, active_ms) = (from.varint()?, from.varint()?.checked_sub(1));
-            Ok(Consumer { number, seen_ms, active_ms, name: from.slice(from.remaining())? })
-        })
+        parse_consumer(number, self.record(records, &consumer_key(group, number))?)
+    }
+
+    /// Like [`Stream::consumer_at`], for ascending numbers.
+    pub(super) fn next_consumer(
+        &self,
+        records: &mut impl Records,
+        cursor: &mut Cursor,
+        group: &Group,
+        number: u32,
+    ) -> Result<Consumer, Failure> {
+        let key = consumer_key(group, number);
+        let (_, item) = self.second.seek(records, &self.pages, cursor, &key)?;
+        let item =
+            item.filter(|item| item.key == key).ok_or_else(|| corrupt("a stream", "a record is missing"))?;
+        parse_consumer(number, self.pages.read_value(records, item.contents(Bytes::copy_from_slice)?.value)?)
     }
 
     pub(crate) fn count_consumers(&self, records: &mut impl Records, group: &Group) -> Result<u64, Failure> {
@@ -322,6 +333,13 @@ pub(super) fn name_entry(
         member_key(records, names, name)?,
         member_value(name, &Bytes::copy_from_slice(&number.to_be_bytes())),
     ))
+}
+
+fn parse_consumer(number: u32, record: Bytes) -> Result<Consumer, Failure> {
+    parse(record, |from| {
+        let (seen_ms, active_ms) = (from.varint()?, from.varint()?.checked_sub(1));
+        Ok(Consumer { number, seen_ms, active_ms, name: from.slice(from.remaining())? })
+    })
 }
 
 fn parse_group(number: u32, record: Bytes) -> Result<Group, Failure> {

@@ -9,10 +9,15 @@ use bytes::Bytes;
 
 use super::{
     Stream, StreamId,
-    groups::{Group, numbered, part},
+    groups::{Consumer, Group, numbered, part},
     second_tree::{PENDING, PENDING_BY_CONSUMER, PENDING_BY_TIME, joined, parse},
 };
-use crate::{Failure, codec::put_varint, data::collection::Records, store::layout::corrupt};
+use crate::{
+    Failure,
+    codec::put_varint,
+    data::collection::{Cursor, Records},
+    store::layout::corrupt,
+};
 
 /// The consumer number used for released entries.
 const NOBODY: u32 = u32::MAX;
@@ -93,6 +98,49 @@ impl Stream {
             count = count.saturating_sub(self.count(records, &own_prefix(group, number))?);
         }
         Ok(count)
+    }
+
+    /// Visits the consumers that have pending entries, each with the number of these entries.
+    /// Spends no time on other consumers.
+    pub(crate) fn visit_busy_consumers<R: Records>(
+        &self,
+        records: &mut R,
+        group: &Group,
+        visit: &mut dyn FnMut(&mut R, Consumer, u64) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let removed = self.removed_consumers(records, group)?;
+        let (mut entries, mut consumers) = (Cursor::default(), Cursor::default());
+        let mut next = self.first_pending_from(records, &mut entries, group, 0)?;
+        while let (start, Some(number)) = next {
+            next = self.first_pending_from(records, &mut entries, group, number + 1)?;
+            if removed.binary_search(&number).is_err() {
+                let consumer = self.next_consumer(records, &mut consumers, group, number)?;
+                visit(records, consumer, next.0.saturating_sub(start))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the position after the entries of all consumers below `number`, and the consumer
+    /// whose entries begin there.
+    fn first_pending_from(
+        &self,
+        records: &mut impl Records,
+        cursor: &mut Cursor,
+        group: &Group,
+        number: u32,
+    ) -> Result<(u64, Option<u32>), Failure> {
+        let consumer_of = |key: &[u8]| {
+            let found = key.strip_prefix(&part(group, PENDING_BY_CONSUMER))?.first_chunk()?;
+            Some(u32::from_be_bytes(*found)).filter(|found| (number..NOBODY).contains(found))
+        };
+        let (position, item) = self.second.seek(records, &self.pages, cursor, &own_prefix(group, number))?;
+        let consumer = match item {
+            Some(item) => consumer_of(item.key),
+            None if position < self.second.len() => consumer_of(&self.key_at(records, position)?),
+            None => None,
+        };
+        Ok((position, consumer))
     }
 
     pub(crate) fn count_released(&self, records: &mut impl Records, group: &Group) -> Result<u64, Failure> {
