@@ -29,7 +29,7 @@ LOCK = Workload("lock", f"SET {LOCK_KEY} owner NX PX 30000; {evalsha(RELEASE)} 1
 WORKLOADS = [
     *(workload.shaped(clients, 1) for workload in (GET, SET, LOCK) for clients in (1, 500, 5000)),
     *(workload.shaped(50, 16) for workload in (GET, SET)),
-    Workload("transaction", TRANSACTION.requests, load=write).shaped(50, 1),
+    Workload("transaction", TRANSACTION, load=write).shaped(50, 1),
     dataclasses.replace(GET, title="connect and `GET`", load=reconnect).shaped(8, 1),
     Workload("fan-out to 500 subscribers", "", clients=500, load=fan_out),
     hot_values(6),

@@ -16,7 +16,7 @@ import time
 import etcd
 from cluster import TOOLS, Cluster, Connection, Programs, eventually, progress
 from pages import markdown
-from workloads import COMMANDS, GET, JOB, LARGE_ZADD, LARGE_ZRANK, SET, Target, runs, store
+from workloads import GET, SET, Target, runs, store
 
 # Distance between the ports of two systems.
 PORTS_PER_SYSTEM = 10
@@ -43,7 +43,6 @@ Usage = collections.namedtuple("Usage", "cpu_us written_bytes read_bytes")
 class Turn:
     rate: float
     p99_ms: float
-    written_bytes: float  # per operation
 
 
 @contextlib.contextmanager
@@ -80,8 +79,6 @@ def kvrocks(port):
 
 
 PEERS = {"Redis": redis, "Valkey": valkey, "Kvrocks": kvrocks}
-# BullMQ refuses the version that Kvrocks reports. Its `ZRANK` scans the set, so one turn would take minutes.
-NOT_RUN = {("Kvrocks", JOB.title), ("Kvrocks", LARGE_ZRANK.title)}
 
 
 @contextlib.contextmanager
@@ -109,22 +106,14 @@ def usage(target):
 
 
 def take_turns(targets, workload, pace):
-    """Returns each target's turns. Usage is counted until the next turn starts, to include flushes."""
+    """Returns each target's turns."""
     progress(f"  {workload.title}")
-    targets = {name: target for name, target in targets.items() if (name, workload.title) not in NOT_RUN}
     loads = {name: runs(target, workload, pace.seconds) for name, target in targets.items()}
-    usages = {name: [] for name in targets}
-    results = {name: [] for name in targets}
-    for _ in range(pace.warmups + pace.turns):
-        for name, target in targets.items():
-            usages[name].append(usage(target))
-            results[name].append(next(loads[name]))
     turns = {name: [] for name in targets}
-    for name, target in targets.items():
-        usages[name].append(usage(target))
-        for (operations, result), before, after in zip(results[name], usages[name], usages[name][1:]):
-            written = (after.written_bytes - before.written_bytes) / operations
-            turns[name].append(Turn(operations / result.seconds, result.p99_ms, written))
+    for _ in range(pace.warmups + pace.turns):
+        for name, load in loads.items():
+            operations, result = next(load)
+            turns[name].append(Turn(operations / result.seconds, result.p99_ms))
     return {name: some[pace.warmups :] for name, some in turns.items()}
 
 
@@ -135,16 +124,6 @@ def medians(turns, figure="rate", unit="", form=",.0f"):
 
 def ratio(turns, others, figure="rate"):
     return statistics.median(getattr(turn, figure) / getattr(other, figure) for turn, other in zip(turns, others))
-
-
-def ratios(turns, reference):
-    return {f"{name} / {reference}": f"{ratio(some, turns[reference]):.2f}" for name, some in turns.items() if name != reference}
-
-
-def bytes_written(turns):
-    # Use the mean, because the median would miss the few turns that include a flush.
-    mean = lambda name: statistics.mean(turn.written_bytes for turn in turns[name])
-    return {f"{name}, bytes written": f"{mean(name):,.0f}" for name in ("Pontoon", "Redis")}
 
 
 def is_chosen(options, title):
@@ -162,13 +141,6 @@ def table(options, targets, workloads, cells):
     return f"{markdown(rows)}\n\n{pace}"
 
 
-def next_to_redis(options, workloads, cells, *flags):
-    systems = {"Pontoon": lambda port: pontoon(options.pontoon, port, *flags), **PEERS}
-    with started(options, systems) as targets:
-        store(targets.values(), workloads)
-        return table(options, targets, workloads, cells)
-
-
 def compare(options):
     workloads = chosen(options, [workload.shaped(*shape) for workload in (SET, GET) for shape in [(1, 1), (64, 1), (16, 64)]])
     systems = {
@@ -180,13 +152,3 @@ def compare(options):
         store([targets[name] for name in ("Pontoon", *PEERS)], workloads)
         cells = lambda turns: medians(turns) | medians(turns, "p99_ms", ", p99 ms", ".1f")
         return table(options, targets, workloads, cells)
-
-
-def commands(options):
-    return next_to_redis(options, chosen(options, COMMANDS), lambda turns: medians(turns) | ratios(turns, "Redis"))
-
-
-def leaderboard(options):
-    workloads = chosen(options, [LARGE_ZADD, LARGE_ZRANK])
-    cells = lambda turns: medians(turns) | bytes_written(turns)
-    return next_to_redis(options, workloads, cells, "--memory-bytes", "256MiB")

@@ -68,7 +68,7 @@ WRITES = [
     ("script: `ZSCORE`", 200_000, ZSET, each("call('ZSCORE', 'zset', 'user:' .. i)")),
     ("script: `ZRANGE` with fractional scores", 5_000, each("call('ZADD', 'zset', i / 7, i)"), repeat(100, "'ZRANGE', 'zset', 0, -1, 'WITHSCORES'")),
     ("script: `LPOS` without a match", 5_000, LIST, repeat(1000, "'LPOS', 'list', 'absent'")),
-    ("script: `BITCOUNT` of 1 MiB", 1, MEGABYTES, repeat(500, "'BITCOUNT', 'big:1'")),
+    ("script: `BITCOUNT` of 1 MiB", 200, MEGABYTES, each("call('BITCOUNT', 'big:' .. i)")),
     ("script: `XADD`", 100_000, None, STREAM),
     ("script: `PFADD`", 50_000, None, each("call('PFADD', 'visitors', i)")),
     ("script: `SCAN`", 300_000, KEYS, script("local at = '0' repeat at = call('SCAN', at, 'COUNT', 1000)[1] until at == '0'")),

@@ -6,7 +6,6 @@ import hashlib
 import itertools
 import os
 import random
-import time
 from collections.abc import Callable
 from subprocess import PIPE, Popen
 
@@ -84,18 +83,6 @@ def generate(target, workload, operations):
     return Result(operations / rate if rate else 0.001, float(report["p99_latency_ms"]))
 
 
-def converse(target, workload, operations):
-    """Sends a multi-command workload from one client, because redis-benchmark can't."""
-    connection, lines = target.connect(), workload.lines * workload.in_flight
-    pipeline = "".join(f"{line}\r\n" for line in lines).encode()
-    started = time.monotonic()
-    for _ in range(0, operations, workload.in_flight):
-        connection.socket.sendall(pipeline)
-        for _ in lines:
-            connection.read()
-    return Result(time.monotonic() - started)
-
-
 def bullmq(target, workload, operations):
     if not target.bullmq:
         environment = {**os.environ, "NODE_PATH": f"{TOOLS}/node-applications/node_modules"}
@@ -122,12 +109,6 @@ def random_value():
 
 def strings(keys):
     return ([random_value() if word == "value" else word for word in words] for words in items("MSET", "key:# value")(keys))
-
-
-LIST = items("RPUSH list", "job:#")
-HASH = items("HSET hash", "field:# #")
-MEMBERS = items("SADD set", "member:#")
-BOARD = items("ZADD board", "# player:#")
 
 
 def scripts(_keys):
@@ -165,34 +146,8 @@ class Workload:
 
 GET = Workload("`GET`", "GET key:#", strings)
 SET = Workload("`SET`", f"SET key:# {VALUE}", strings)
-INCR = Workload("`INCR`", "INCR counter:#", strings)
-ZADD = Workload("`ZADD`, 100,000 members", "ZADD board # player:#", BOARD)
-LARGE_ZADD = Workload("`ZADD`, 2 million members", ZADD.requests, BOARD, 2 * MILLION)
-LARGE_ZRANK = Workload("`ZRANK`, 2 million members", "ZRANK board player:#", BOARD, 2 * MILLION)
 JOB = Workload("BullMQ job", "", in_flight=1, load=bullmq)
-TRANSACTION = Workload(
-    "`MULTI` with five commands, one client",
-    "MULTI; INCR orders; SET last v; LPUSH recent v; LTRIM recent 0 99; GET orders; EXEC",
-    clients=1,
-    in_flight=500,
-    load=converse,
-)
-
-COMMANDS = [
-    Workload("`SET` with `EX`", f"SET page:# {VALUE} EX 3600"),
-    INCR,
-    Workload("`MSET` of ten keys", "MSET" + " small:# xxx" * 10),
-    Workload("`LPUSH`", "LPUSH queue xxx"),
-    Workload("`LRANGE` of 100 elements", "LRANGE list 0 99", LIST),
-    Workload("`SADD`, 100,000 members", "SADD set member:#", MEMBERS),
-    Workload("`HSET`, 100,000 fields", "HSET hash field:# #", HASH),
-    ZADD,
-    Workload("`XADD`", "XADD events * field xxx"),
-    Workload("`EVALSHA`: release a lock", f"{evalsha(RELEASE)} 1 lock:# owner", scripts),
-    Workload("`EVALSHA`: take from a token bucket", f"{evalsha(TOKEN_BUCKET)} 1 bucket:#", scripts),
-    TRANSACTION,
-    JOB,
-]
+TRANSACTION = "MULTI; INCR orders; SET last v; LPUSH recent v; LTRIM recent 0 99; GET orders; EXEC"
 
 
 def store(targets, workloads):

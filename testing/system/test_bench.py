@@ -9,7 +9,7 @@ from harness import both_forms
 @pytest.mark.tools("redis", "valkey", "kvrocks", "node-applications")
 @both_forms(long=[pytest.mark.nightly, pytest.mark.tools("network", "deployment", "python-clients", "node-clients")])
 def test_bench(pontoon, short):
-    tables = "proxy disk" if short else "summary latency compare commands leaderboard proxy zones search disk steps failover"
+    tables = "proxy disk" if short else "summary latency compare patterns proxy zones search disk steps failover"
     print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, *tables.split()))
     if not short:
         print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, "--baseline", pontoon, "speedups"))
