@@ -33,6 +33,7 @@ mod members;
 mod memory;
 mod metrics;
 mod migration;
+mod network_threads;
 mod open_files;
 mod out_of_service;
 mod peers;

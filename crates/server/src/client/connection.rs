@@ -52,13 +52,14 @@ use self::{
     input::Input,
     output::Output,
     signals::Signals,
-    streams::{Multiplexed, Origin, Socket},
+    streams::{Multiplexed, serve_transport},
     time_slice::TimeSlice,
     upload::Upload,
 };
 use super::{
     clients::Registration,
     listener::Admitted,
+    placement::Assignment,
     service::Service,
     state::{ConnectionState, Exit},
 };
@@ -72,6 +73,7 @@ use crate::{
 pub(crate) async fn serve(
     stream: TcpStream,
     admitted: Admitted,
+    assignment: Assignment,
     service: &Arc<Service>,
     stop: watch::Receiver<bool>,
 ) {
@@ -80,30 +82,22 @@ pub(crate) async fn serve(
     let served = async {
         let accepted = accept(stream, &client, unauthenticated.as_ref(), service, stop.clone()).await?;
         let mut connection = Connection::new(service, core, &client, unauthenticated);
-        let _certificate;
-        let (served, socket): (_, Socket) = match accepted {
-            None => return Ok(()),
-            Some(Accepted::Plain(stream)) => {
-                let (mut reader, mut writer) = stream.into_split();
-                let served = connection.run(&mut reader, &mut writer, stop.clone()).await;
-                connection.prepare_transport(reader.as_ref());
-                (served, (Box::new(reader), Box::new(writer)))
+        let Some(mut socket) = accepted else { return Ok(()) };
+        let served = match &mut socket {
+            Accepted::Plain(stream) => {
+                let (reader, writer) = stream.split();
+                connection.run(reader, writer, stop.clone()).await
             }
-            Some(Accepted::Tls(stream, certificate)) => {
-                _certificate = certificate;
+            Accepted::Tls(stream, _) => {
                 connection.host.output = Output::for_buffered_writer();
-                let (mut reader, mut writer) = tokio::io::split(stream);
-                let served = connection.run(&mut reader, &mut writer, stop.clone()).await;
-                let stream = reader.unsplit(writer);
-                connection.prepare_transport(stream.get_ref().0);
                 let (reader, writer) = tokio::io::split(stream);
-                (served, (Box::new(reader), Box::new(writer)))
+                connection.run(reader, writer, stop.clone()).await
             }
         };
         match connection.host.state.exit {
             Some(Exit::Streams) if served.is_ok() => {
-                drop(client);
-                return Box::pin(Origin::of(connection, stop).serve(socket)).await;
+                drop((client, assignment));
+                return Box::pin(serve_transport(connection, socket, stop)).await;
             }
             Some(Exit::Shutdown) => std::mem::forget(socket),
             _ => {}

@@ -168,7 +168,10 @@ impl Connections {
     /// Starts the task of a connection, or refuses the connection.
     fn serve(&mut self, stream: TcpStream, address: SocketAddr) {
         let local_address = stream.local_addr().unwrap_or(address);
-        let Some(admitted) = admit(&self.service, (address, local_address), stream.as_raw_fd(), None) else {
+        let assignment = self.service.connections.assign();
+        let reactor = self.service.core.reactors()[assignment.thread].clone();
+        let Some(admitted) = admit(&self.service, (address, local_address), stream.as_raw_fd(), &reactor)
+        else {
             // A client that uses TLS can't read this, and a handshake would cost too much.
             if self.service.tls.is_none() {
                 // The buffer of a new socket has room for this. If the write fails anyway, the
@@ -180,11 +183,10 @@ impl Connections {
         // A connection works without these options, too.
         let _ = pontoon_net::set_client_options(&stream);
         let (service, stop) = (self.service.clone(), self.stop.clone());
-        let reactor = admitted.core.reactor.clone();
         let serve = async move {
             // Moves the socket from the runtime that accepted it to the runtime of this thread.
             match stream.into_std().and_then(TcpStream::from_std) {
-                Ok(stream) => connection::serve(stream, admitted, &service, stop).await,
+                Ok(stream) => connection::serve(stream, admitted, assignment, &service, stop).await,
                 Err(error) => tracing::warn!(%address, %error, "cannot serve a client connection"),
             }
         };
@@ -209,13 +211,12 @@ pub(crate) struct Admitted {
     pub(super) core: ClientHandle,
 }
 
-/// Registers a new client, unless authenticated clients already fill the connection limit. For a
-/// multiplexed stream, `thread` is its transport's thread.
+/// Registers a new client on a thread, unless authenticated clients fill the connection limit.
 pub(super) fn admit(
     service: &Service,
     (address, local_address): (SocketAddr, SocketAddr),
     file_descriptor: i32,
-    thread: Option<&Arc<Reactor>>,
+    thread: &Arc<Reactor>,
 ) -> Option<Admitted> {
     let connections_max = connections_max(service.settings.connections_max, is_local(address, local_address));
     let places = service.places.lock();

@@ -26,6 +26,7 @@ mod listener;
 mod monitors;
 mod moving;
 pub(crate) mod permissions;
+mod placement;
 mod service;
 mod state;
 mod statistics;

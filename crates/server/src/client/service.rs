@@ -25,6 +25,7 @@ use super::{
     listener::connections_max,
     monitors::Monitors,
     permissions,
+    placement::Placement,
     statistics::Statistics,
     stream_addresses::StreamAddresses,
 };
@@ -73,6 +74,10 @@ pub struct Service {
     pub(crate) abandoned: Arc<()>,
     /// Reference count of the open connections and streams. The lock serializes admissions.
     pub(crate) places: Mutex<Arc<()>>,
+    /// Spreads connections over the network threads.
+    pub(super) connections: Placement,
+    /// Spreads transports separately, because each carries all the clients of a proxy.
+    pub(super) transports: Placement,
     pub(crate) access_log: AccessLog,
     /// Connections that haven't authenticated yet, by a certificate or a password.
     pub(crate) unauthenticated: Arc<UnauthenticatedList>,
@@ -104,6 +109,8 @@ impl Service {
             admission: Admission::new(ADMITTED_BYTES_MAX, settings.request_timeout),
             diagnostics: Arc::new(Diagnostics::new(core.clone(), settings.clone(), members.clone())),
             members,
+            connections: Placement::new(core.reactors().len()),
+            transports: Placement::new(core.reactors().len()),
             core,
             peers: OnceLock::new(),
             compared: OnceLock::new(),

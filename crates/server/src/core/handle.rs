@@ -95,8 +95,7 @@ struct Shared {
 }
 
 impl CoreHandle {
-    /// Creates a handle that spreads client connections over the threads of these reactors. There
-    /// must be at least one reactor.
+    /// Creates a handle for the threads of these reactors, of which there must be at least one.
     pub fn new(reactors: Vec<Arc<Reactor>>) -> CoreHandle {
         /// Capacity of the queue for queries between members. Overflow is dropped, in which case a
         /// reply such as `CLIENT LIST` omits some servers.
@@ -128,19 +127,19 @@ impl CoreHandle {
         }
     }
 
-    /// Registers a client connection. Consecutive ids spread connections evenly over the threads.
+    /// Registers a connection for the server's own requests.
     pub(crate) fn connect(&self) -> ClientHandle {
-        self.connect_on(None)
+        self.connect_on(&self.shared.reactors[0])
     }
 
-    /// Like [`connect`](Self::connect), optionally for a connection that must use a certain thread.
-    pub(crate) fn connect_on(&self, wanted: Option<&Arc<Reactor>>) -> ClientHandle {
+    /// Registers a connection on a thread, with the next id that belongs to that thread.
+    pub(crate) fn connect_on(&self, wanted: &Arc<Reactor>) -> ClientHandle {
         loop {
             let id = self.shared.last_connection.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
             let reactor = self.reactor(id);
             // After 2^32 connections, ids start again, and an old connection may still have this
             // id.
-            if wanted.is_none_or(|wanted| Arc::ptr_eq(wanted, reactor)) && reactor.connect(id) {
+            if Arc::ptr_eq(wanted, reactor) && reactor.connect(id) {
                 let (reactor, core) = (reactor.clone(), self.clone());
                 let user = Principal::default();
                 return ClientHandle { id, user, batch: Vec::new(), last_batch_len: 0, reactor, core };

@@ -192,6 +192,11 @@ impl Reactor {
         Poll::Ready(std::mem::take(answers))
     }
 
+    /// The number of connections and streams on this thread, including the server's own.
+    pub(crate) fn connection_count(&self) -> usize {
+        self.connections.lock().len()
+    }
+
     pub(crate) fn disconnect(&self, id: u32) {
         self.connections.lock().remove(&id);
     }

@@ -147,7 +147,7 @@ fn server(state: &ConnectionState) -> Fields {
 fn clients(service: &Service) -> Fields {
     let watched: Vec<usize> = service.clients.list().iter().map(|client| client.watched_keys()).collect();
     let (blocking_keys, keys_of_groups) = service.core.blocked_clients().count_keys();
-    vec![
+    let mut fields = vec![
         field("connected_clients", service.clients.len()),
         field("maxclients", service.settings.connections_max),
         field(
@@ -164,7 +164,11 @@ fn clients(service: &Service) -> Fields {
         field("total_watched_keys", watched.iter().sum::<usize>()),
         field("total_blocking_keys", blocking_keys),
         field("total_blocking_keys_on_nokey", keys_of_groups),
-    ]
+    ];
+    for (thread, reactor) in service.core.reactors().iter().enumerate() {
+        fields.push(field(format!("network_thread_{thread}_clients"), reactor.connection_count()));
+    }
+    fields
 }
 
 /// `maxmemory` and its policy describe the selected database, because libraries such as BullMQ read

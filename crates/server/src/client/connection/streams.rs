@@ -6,6 +6,7 @@
 use std::{
     io::{self, IoSlice},
     mem,
+    os::fd::{AsFd, AsRawFd, RawFd},
     sync::Arc,
     task::Waker,
     time::Duration,
@@ -13,7 +14,9 @@ use std::{
 
 use parking_lot::Mutex;
 use pontoon_kv::Limits;
-use pontoon_net::{Stream, Streams, Transport, multiplexer::Side, unauthenticated::Unauthenticated};
+use pontoon_net::{
+    Stream, Streams, Transport, multiplexer::Side, tls::Accepted, unauthenticated::Unauthenticated,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -28,7 +31,6 @@ use crate::{
         clients::ClientInfo,
         listener::{Admitted, FULL, admit, log_panic},
         service::Service,
-        state::Exit,
         stream_addresses::{StreamAddress, ports_of},
     },
     core::{
@@ -47,13 +49,14 @@ const FRESH_BYTES_MAX: usize = 512 << 10;
 /// Limit on the kernel's send queue, in which a short reply can't overtake a download.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
-pub(super) type Socket = (Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>);
+type Socket = (Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>);
 
 /// State shared by all streams of a transport.
-pub(super) struct Origin {
+struct Origin {
     service: Arc<Service>,
     /// The connection that has become the transport. It's no longer in the list of clients.
     client: Arc<ClientInfo>,
+    file_descriptor: RawFd,
     /// The thread of the transport and of all its streams.
     reactor: Arc<Reactor>,
     /// Reference count of the authenticated streams.
@@ -93,29 +96,60 @@ impl Multiplexed<'_> {
     }
 }
 
-impl Connection<'_> {
-    /// Tunes the socket if the connection is about to become a transport.
-    pub(super) fn prepare_transport(&self, socket: &TcpStream) {
-        if self.host.state.exit == Some(Exit::Streams) {
-            pontoon_os::limit_unsent(socket, UNSENT_BYTES_MAX);
+/// Turns a connection into a transport, and serves it on the thread with the fewest transports.
+pub(super) async fn serve_transport(
+    mut connection: Connection<'_>,
+    mut accepted: Accepted,
+    stop: watch::Receiver<bool>,
+) -> io::Result<()> {
+    let service = connection.host.state.service.clone();
+    let assignment = service.transports.assign();
+    let reactor = service.core.reactors()[assignment.thread].clone();
+    let stream = match &mut accepted {
+        Accepted::Plain(stream) => stream,
+        Accepted::Tls(stream, _) => stream.get_mut().0,
+    };
+    move_socket(stream, &reactor)?;
+    pontoon_os::limit_unsent(stream, UNSENT_BYTES_MAX);
+    let origin = Arc::new(Origin {
+        service,
+        client: connection.host.state.client.clone(),
+        file_descriptor: stream.as_raw_fd(),
+        reactor: reactor.clone(),
+        logins: Arc::default(),
+        unauthenticated: Mutex::new(connection.unauthenticated.take()),
+        stop,
+    });
+    drop(connection);
+    let (socket, _certificate): (Socket, _) = match accepted {
+        Accepted::Plain(stream) => {
+            let (reader, writer) = stream.into_split();
+            ((Box::new(reader), Box::new(writer)), None)
         }
-    }
+        Accepted::Tls(stream, certificate) => {
+            let (reader, writer) = tokio::io::split(stream);
+            ((Box::new(reader), Box::new(writer)), certificate)
+        }
+    };
+    // Dropping the set ends the transport.
+    let mut task = JoinSet::new();
+    task.spawn_on(origin.serve(socket), reactor.runtime());
+    task.join_next().await.expect("the set has a task").unwrap_or_else(|error| {
+        log_panic(Err(error));
+        Ok(())
+    })
+}
+
+/// Makes another thread poll a socket. TLS won't give up its socket, so a duplicate replaces it.
+fn move_socket(stream: &mut TcpStream, reactor: &Reactor) -> io::Result<()> {
+    let _entered = reactor.runtime().enter();
+    *stream = TcpStream::from_std(stream.as_fd().try_clone_to_owned()?.into())?;
+    Ok(())
 }
 
 impl Origin {
-    pub(super) fn of(mut connection: Connection<'_>, stop: watch::Receiver<bool>) -> Arc<Origin> {
-        Arc::new(Origin {
-            service: connection.host.state.service.clone(),
-            client: connection.host.state.client.clone(),
-            reactor: connection.host.core.reactor.clone(),
-            logins: Arc::default(),
-            unauthenticated: Mutex::new(connection.unauthenticated.take()),
-            stop,
-        })
-    }
-
     /// Serves streams until the proxy leaves, or the last one has ended after the server's stop.
-    pub(super) async fn serve(self: Arc<Origin>, (reader, writer): Socket) -> io::Result<()> {
+    async fn serve(self: Arc<Origin>, (reader, writer): Socket) -> io::Result<()> {
         let (streams, mut tasks) = (Streams::new(Side::Server), JoinSet::new());
         let mut transport = Transport::new(streams.clone(), reader, writer);
         let (mut review_at, mut is_stalled) = (Instant::now() + REVIEW_INTERVAL, false);
@@ -185,10 +219,10 @@ impl Origin {
     }
 
     fn admit(&self, stream: &Stream) -> Option<(Admitted, StreamAddress)> {
-        let ClientInfo { address, local_address, file_descriptor, .. } = *self.client;
+        let ClientInfo { address, local_address, .. } = *self.client;
         let ports = ports_of(self.service.settings.node, &self.service.core.members());
         let own = self.service.stream_addresses.reserve(address, stream.id(), ports);
-        Some((admit(&self.service, (own.address, local_address), file_descriptor, Some(&self.reactor))?, own))
+        Some((admit(&self.service, (own.address, local_address), self.file_descriptor, &self.reactor)?, own))
     }
 
     async fn serve_stream(
