@@ -240,6 +240,13 @@ impl<S> ConnectionMachine<S> {
         self.phase.close(Close::Abrupt);
     }
 
+    /// Ends the connection at once, because the driver won't submit its latest requests. Refusing
+    /// them instead would make a proxy retry.
+    pub fn cut(&mut self, host: &mut impl Host) {
+        self.close_abruptly();
+        self.phase.finish(false, false, host);
+    }
+
     /// Like [`close_abruptly`](Self::close_abruptly), but invites a proxy to retry.
     pub fn evict(&mut self) {
         self.phase.close(Close::Evicted);

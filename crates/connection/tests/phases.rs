@@ -226,3 +226,13 @@ fn the_successor_is_announced_once_after_the_handshake() {
     driver.run();
     assert_eq!((driver.machine.wake_at(), &*driver.read()), (None, ""));
 }
+
+#[test]
+fn a_cut_waits_for_no_answer_and_invites_no_retry() {
+    for action in [get(), pop()] {
+        let mut driver = Driver::proxied();
+        driver.request(action);
+        driver.machine.cut(&mut driver.host);
+        assert_eq!((driver.end(), driver.read()), (Some(End::Abrupt), killed()));
+    }
+}

@@ -11,6 +11,7 @@ mod client_moving;
 mod client_order;
 mod client_out_of_service;
 mod client_proxy;
+mod client_races;
 mod client_statistics;
 mod client_subscribers;
 mod client_support;

@@ -49,6 +49,8 @@ pub(crate) struct ClientInfo {
     pub(crate) connected: Instant,
     /// Invalidations that clients have redirected to this one.
     pub(crate) redirected: Arc<Mailbox>,
+    /// Locked while the connection submits requests.
+    is_killed: Mutex<bool>,
     killed: Notify,
     labels: Mutex<Labels>,
     activity: Mutex<Activity>,
@@ -134,6 +136,7 @@ impl Clients {
             file_descriptor,
             connected: now,
             redirected: Arc::default(),
+            is_killed: Mutex::new(false),
             killed: Notify::new(),
             labels: Mutex::default(),
             activity: Mutex::new(activity),
@@ -180,8 +183,10 @@ impl Clients {
         proxies.into_values().collect()
     }
 
-    /// Makes a client's connection close, and removes the client from the list.
+    /// Makes a client's connection close, and removes the client from the list. From now on, the
+    /// client submits no request, even if its thread is in the middle of a batch.
     pub(crate) fn kill(&self, client: &ClientInfo) {
+        *client.is_killed.lock() = true;
         if self.by_number.lock().remove(&client.number).is_some() {
             client.killed.notify_one();
         }
@@ -196,6 +201,12 @@ impl ClientInfo {
 
     pub(crate) fn set_id(&self, id: u64) {
         self.id.store(id, Ordering::Relaxed);
+    }
+
+    /// Runs `submit` unless the client was killed. A kill waits for it, so it must be quick.
+    pub(crate) fn unless_killed<T>(&self, submit: impl FnOnce() -> T) -> Option<T> {
+        let is_killed = self.is_killed.lock();
+        (!*is_killed).then(submit)
     }
 
     /// Waits for [`Clients::kill`]. Only one call returns.

@@ -169,15 +169,19 @@ impl Connection<'_> {
         }
     }
 
-    /// Submits the batch to the core. Returns false if the core refuses it.
+    /// Submits the batch to the core. Returns false if it's refused, or the client was killed.
     fn submit(&mut self) -> bool {
-        if self.host.core.has_batch()
-            && let Ok(user) = self.host.state.principal()
-        {
+        if !self.host.core.has_batch() {
+            return true;
+        }
+        if let Ok(user) = self.host.state.principal() {
             self.host.core.user = user;
         }
-        let Err(refusals) = self.host.core.submit() else { return true };
-        self.answer(refusals);
+        match self.host.state.client.unless_killed(|| self.host.core.submit()) {
+            Some(Ok(())) => return true,
+            Some(Err(refusals)) => self.answer(refusals),
+            None => self.machine.cut(&mut self.host),
+        }
         false
     }
 
