@@ -120,15 +120,17 @@ pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit:
 }
 
 fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Reply> {
-    if topic == Topic::Pattern && !subscription.has_room_for(&names) {
-        let text = "ERR not executed: this server's clients are subscribed to too many patterns";
-        return vec![reply::error(text)];
-    }
-    let confirm = |name| {
-        subscription.add(topic, &name);
-        confirmation(["subscribe", "psubscribe", "ssubscribe"], Reply::Bytes(name), topic, subscription)
-    };
-    names.into_iter().map(confirm).collect()
+    const WORDS: [&str; 3] = ["subscribe", "psubscribe", "ssubscribe"];
+    let patterns = if topic == Topic::Pattern { &names[..] } else { &[] };
+    let confirmations = subscription.with_room_for(patterns, |own| {
+        let confirm = |name: &Bytes| {
+            own.add(topic, name);
+            confirmation(WORDS, Reply::Bytes(name.clone()), topic, own)
+        };
+        names.iter().map(confirm).collect()
+    });
+    let text = "ERR not executed: this server's clients are subscribed to too many patterns";
+    confirmations.unwrap_or_else(|| vec![reply::error(text)])
 }
 
 /// Handles `UNSUBSCRIBE`, `PUNSUBSCRIBE` or `SUNSUBSCRIBE`. An empty list unsubscribes from

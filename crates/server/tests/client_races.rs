@@ -2,6 +2,8 @@
 
 use std::num::NonZero;
 
+use pontoon_replica::Answer;
+use pontoon_resp::Reply;
 use pontoon_server::core::{Inbox, reactor::Network};
 
 use crate::client_support::{Server, frame, patient_settings};
@@ -26,4 +28,24 @@ async fn a_killed_client_submits_nothing_after_the_reply() {
         victim.expect_closed().await;
         server.assert_nothing_submitted();
     }
+}
+
+#[tokio::test]
+async fn simultaneous_subscribers_stay_within_the_pattern_limit() {
+    let (server, _network) = start().await;
+    let mut clients = Vec::new();
+    for client in 0..3 {
+        // Each client needs just over half of the limit.
+        let patterns = (0..2000).map(|number| format!("{client}{number:0500}"));
+        let words = Vec::from_iter(["PSUBSCRIBE".to_string()].into_iter().chain(patterns));
+        clients.push(server.send(frame(&words)).await);
+    }
+    let reads = server.next_requests(3).await;
+    server.core.answer(reads.iter().map(|(ticket, _)| (*ticket, Answer::Reply(Reply::Integer(0)))).collect());
+    server.run_machine();
+    let mut refused = 0;
+    for client in &mut clients {
+        refused += usize::from(client.line().await.ends_with("too many patterns"));
+    }
+    assert_eq!(refused, 2);
 }

@@ -63,6 +63,8 @@ const PATTERN_OVERHEAD_BYTES: usize = 64;
 /// A server's table of pub/sub subscriptions.
 #[derive(Debug, Default)]
 pub struct Subscribers {
+    /// Held from the check of the pattern limit until the patterns are added. Locked first.
+    adding_patterns: Mutex<()>,
     /// Locked before the mailboxes, for the delivery of each message.
     backlog: Mutex<Backlog>,
     mailboxes: RwLock<Mailboxes>,
@@ -301,12 +303,13 @@ impl Subscription {
     /// are missing or the replay would take too long, in which case the subscriptions may or may
     /// not have been added.
     pub(crate) fn renew(&mut self, names: &[(Topic, Bytes)], position: Position) -> bool {
-        const COMPARED_MAX: u64 = 16 * COMPARED_MIN;
         let is_pattern = |(topic, _): &&(Topic, Bytes)| *topic == Topic::Pattern;
         let patterns: Vec<Bytes> = names.iter().filter(is_pattern).map(|(_, name)| name.clone()).collect();
-        if !self.has_room_for(&patterns) {
-            return false;
-        }
+        self.with_room_for(&patterns, |own| own.add_since(names, &patterns, position)) == Some(true)
+    }
+
+    fn add_since(&mut self, names: &[(Topic, Bytes)], patterns: &[Bytes], position: Position) -> bool {
+        const COMPARED_MAX: u64 = 16 * COMPARED_MIN;
         let subscribers = self.subscribers.clone();
         let backlog = subscribers.backlog.lock();
         let with_key_events = names.iter().any(|(topic, name)| may_get_key_events(*topic, name));
@@ -418,8 +421,22 @@ impl Subscription {
         })
     }
 
-    /// Whether these additional patterns fit within the limit for the patterns of all clients.
-    pub(crate) fn has_room_for(&self, patterns_to_add: &[Bytes]) -> bool {
+    /// Runs `add` if these additional patterns fit within the limit for the patterns of all
+    /// clients. No other client can take their room meanwhile.
+    pub(crate) fn with_room_for<T>(
+        &mut self,
+        patterns: &[Bytes],
+        add: impl FnOnce(&mut Self) -> T,
+    ) -> Option<T> {
+        if patterns.is_empty() {
+            return Some(add(self));
+        }
+        let subscribers = self.subscribers.clone();
+        let _adding = subscribers.adding_patterns.lock();
+        self.has_room_for(patterns).then(|| add(self))
+    }
+
+    fn has_room_for(&self, patterns_to_add: &[Bytes]) -> bool {
         let mailboxes = self.subscribers.mailboxes.read();
         let all = patterns(&mailboxes).map(|((_, pattern), _)| pattern).chain(patterns_to_add);
         all.map(|pattern| pattern.len() + PATTERN_OVERHEAD_BYTES).sum::<usize>() <= PATTERN_BYTES_MAX
