@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, fmt, num::NonZeroU16, str::FromStr};
 use bytes::Bytes;
 use crc::{CRC_16_XMODEM, Crc, Table};
 
-use crate::{ErrorCode, Reply};
+use crate::{Address, ErrorCode, Reply};
 
 static CRC16: Crc<u16, Table<16>> = Crc::<u16, Table<16>>::new(&CRC_16_XMODEM);
 
@@ -71,7 +71,8 @@ pub struct Shards {
 pub struct Moved {
     /// The request's slot.
     pub slot: Slot,
-    /// A server in the shard that owns the slot, or in one of that shard's ancestors.
+    /// A server in the shard that owns the slot, or in one of that shard's ancestors, as an
+    /// [`Address`]. As in Redis, the error's text omits the brackets around an IPv6 host.
     pub address: String,
 }
 
@@ -319,7 +320,12 @@ impl Moved {
     pub fn parse(text: &str) -> Option<Moved> {
         let (slot, address) =
             text.strip_prefix(ErrorCode::Moved.as_str())?.strip_prefix(' ')?.split_once(' ')?;
-        Some(Moved { slot: slot.parse().ok()?, address: address.to_string() })
+        let address = match address.rsplit_once(':') {
+            // Servers of 0.1.0 send the brackets.
+            Some((host, port)) if host.contains(':') && !host.starts_with('[') => format!("[{host}]:{port}"),
+            _ => address.to_string(),
+        };
+        Some(Moved { slot: slot.parse().ok()?, address })
     }
 }
 
@@ -400,7 +406,11 @@ impl fmt::Display for SlotRange {
 
 impl fmt::Display for Moved {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {}", ErrorCode::Moved, self.slot, self.address)
+        write!(f, "{} {} ", ErrorCode::Moved, self.slot)?;
+        match Address::parse(&self.address) {
+            Some(Address { host, port }) => write!(f, "{host}:{port}"),
+            None => f.write_str(&self.address),
+        }
     }
 }
 
@@ -466,8 +476,13 @@ mod tests {
 
     #[test]
     fn a_redirect_round_trips() {
-        let moved = Moved { slot: Slot(7), address: "[::1]:7001".to_string() };
-        assert_eq!(Moved::parse(&moved.to_string()), Some(moved));
+        for (address, sent) in [("[::1]:7001", "::1:7001"), ("db:7001", "db:7001"), ("", "")] {
+            let moved = Moved { slot: Slot(7), address: address.to_string() };
+            assert_eq!(moved.to_string(), format!("MOVED 7 {sent}"));
+            for form in [address, sent] {
+                assert_eq!(Moved::parse(&format!("MOVED 7 {form}")).as_ref(), Some(&moved));
+            }
+        }
         for text in ["MOVED", "MOVED 16384 a:1", "MOVEDX 1 a:1", "ERR MOVED 1 a:1"] {
             assert_eq!(Moved::parse(text), None, "{text}");
         }
