@@ -1,4 +1,4 @@
-//! Servers with a low open-file limit.
+//! Servers with a low limit on open files or address space.
 
 use std::process::{Command, Stdio};
 
@@ -23,7 +23,7 @@ impl Limited {
                 .args(["-c", &format!("{limits}; exec \"$@\""), "sh", env!("CARGO_BIN_EXE_pontoon"), "serve"])
                 .args(["--stop-on-stdin-eof", "--data", directory.path().join("data").to_str().unwrap()])
                 .args(["--listen", &format!("127.0.0.1:{port}"), "--connections-max", connections_max])
-                .args(["--snapshot-log-bytes", "64KiB"])
+                .args(["--snapshot-log-bytes", "64KiB", "--memory-bytes", "256MiB"])
                 .stdin(Stdio::piped())
                 .stderr(Stdio::null()),
         );
@@ -74,4 +74,22 @@ fn a_proxy_warns_if_fewer_clients_can_connect() {
         .unwrap();
     let log = String::from_utf8_lossy(&output.stderr);
     assert!(log.contains("fewer clients can connect") && log.contains("connections_max=200"), "{log}");
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_server_starts_only_with_address_space_for_scripts() {
+    let directory = tempfile::tempdir().unwrap();
+    let limit = |gib: u64| format!("ulimit -v {}", gib << 20);
+    crate::support::Ended::of(
+        Command::new("sh")
+            .args(["-c", &format!("{}; exec \"$@\"", limit(8)), "sh", env!("CARGO_BIN_EXE_pontoon"), "serve"])
+            .args(["--stop-on-stdin-eof", "--memory-bytes", "256MiB", "--data"])
+            .arg(directory.path()),
+    )
+    .expect(1, &["limited to 8 GiB", "up to 41 GiB"]);
+    let server = Limited::start(&limit(41), "100");
+    for command in ["EVAL", "EVAL_RO"] {
+        assert_eq!(server.connect().call(&[command, "return 1", "0"]), Reply::Integer(1));
+    }
 }

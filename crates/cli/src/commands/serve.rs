@@ -12,6 +12,7 @@ use crate::{
     args::ServeArgs,
     config::{self, Config},
     process::{
+        address_space,
         allocator::Allocator,
         logging, open_files, panics,
         service_manager::{NotifyState, Watchdog, notify},
@@ -49,6 +50,7 @@ pub fn run(args: ServeArgs) -> Result<(), Failure> {
 }
 
 fn serve(mut settings: Settings, signals: &Receiver<Signal>, stop_on_stdin_eof: bool) -> Result<(), Failure> {
+    address_space::check_limit(settings.store_bytes).map_err(|error| Failure::with_code(FAILED, error))?;
     let parent = stop_on_stdin_eof.then(stdin_end).transpose()?;
     settings.connections_max = connections_max(&settings);
     let drain_time = settings.drain_time;
