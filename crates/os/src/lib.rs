@@ -9,6 +9,9 @@
 #[cfg_attr(not(target_os = "linux"), path = "other.rs")]
 mod system;
 
+use std::time::Duration;
+
+use nix::sys::time::TimeSpec;
 pub use system::{
     ThreadClock, allocated_bytes, disk_written_bytes, evict_from_page_cache, limit_unacknowledged,
     limit_unsent, open_files, peak_resident_bytes, resident_bytes, return_large_blocks, thread_sleeps,
@@ -25,6 +28,15 @@ pub fn machine_memory_bytes() -> u64 {
 /// bytes.
 pub fn usable_memory_bytes() -> u64 {
     machine_memory_bytes().min(system::memory_limit_bytes().unwrap_or(u64::MAX))
+}
+
+/// Returns the time since the machine booted. Unlike an `Instant`, it includes suspends.
+pub fn uptime() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    #[expect(unsafe_code, reason = "the C library only writes the time")]
+    let code = unsafe { libc::clock_gettime(system::UPTIME_CLOCK, &raw mut time) };
+    assert_eq!(code, 0, "every supported system has this clock");
+    TimeSpec::from(time).into()
 }
 
 /// Returns the machine's host name, or `None` if it's unavailable.

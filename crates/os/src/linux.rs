@@ -12,6 +12,8 @@ use nix::{
 };
 use socket2::SockRef;
 
+pub(crate) const UPTIME_CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
+
 /// The CPU clock of one thread, which any thread of the process can read.
 #[derive(Debug, Clone, Copy)]
 pub struct ThreadClock(libc::clockid_t);

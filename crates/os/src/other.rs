@@ -4,6 +4,9 @@
 
 use std::{fs, io, os::fd::AsFd, time::Duration};
 
+/// On macOS, this clock keeps running during sleep.
+pub(crate) const UPTIME_CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
+
 #[derive(Debug, Clone, Copy)]
 pub struct ThreadClock;
 

@@ -137,11 +137,11 @@ impl ClusterClock {
     pub(crate) fn advance(&mut self, own: NodeId, voters: &[NodeId], state: ClockState, elapsed_ms: u64) {
         self.bounds = self.bounds(own, voters);
         let next_ms = state.unix_ms(ClusterTime(self.now_ms + elapsed_ms));
-        self.now_ms += match self.bounds.is_some_and(|bounds| bounds.upper_ms < next_ms) {
-            // Halving the uptimes instead of their difference avoids accumulating rounding errors.
-            true => self.uptime_ms() / 2 - (self.uptime_ms() - elapsed_ms) / 2,
-            false => elapsed_ms,
-        };
+        let ahead_ms = self.bounds.map_or(0, |bounds| next_ms.saturating_sub(bounds.upper_ms));
+        // Halving the uptimes instead of their difference avoids accumulating rounding errors.
+        let half_ms = self.uptime_ms() / 2 - (self.uptime_ms() - elapsed_ms) / 2;
+        // Being a millisecond ahead must not cost half of a long step, such as a suspend.
+        self.now_ms += half_ms.max(elapsed_ms.saturating_sub(ahead_ms));
         self.catch_up(state, if planted(Mutant::ClockCatchesUp) { u64::MAX } else { TOLERANCE_MS });
     }
 
@@ -348,6 +348,15 @@ mod tests {
         leader.state.mode = ClockMode::Reset;
         leader.correct();
         assert_eq!((leader.run(RIGHT), leader.error_ms()), (10_000, 0));
+    }
+
+    #[test]
+    fn a_clock_that_is_slightly_ahead_counts_a_whole_suspend() {
+        let mut clock = ClusterClock::new(START_MS + 1);
+        clock.on_clocks(START_MS, 0);
+        let elapsed_ms = clock.on_clocks(START_MS + 3_600_000, 3_600_000);
+        clock.advance(VOTERS[0], &VOTERS[..1], ClockState::default(), elapsed_ms);
+        assert_eq!(clock.now_ms, START_MS + 3_600_000);
     }
 
     #[test]

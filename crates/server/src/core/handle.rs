@@ -14,13 +14,14 @@ use std::{
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
     task::{Context, Poll},
-    time::{Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
 use pontoon_kv::{Command, Limits, Members, Observer, Principal, ReadContext, acl::Users};
+use pontoon_os::uptime;
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Overload, Request, Ticket};
 use pontoon_resp::cluster::Pins;
 use tokio::sync::{
@@ -76,9 +77,9 @@ struct Shared {
     status: Mutex<Status>,
     metrics: Metrics,
     corrupt_keys: CorruptKeys,
-    /// The context of the last applied entry, and the time at which the cluster clock reached that
-    /// entry's time.
-    read_context: RwLock<(ReadContext, Instant)>,
+    /// The context of the last applied entry, and the uptime at which the cluster clock reached
+    /// that entry's time.
+    read_context: RwLock<(ReadContext, Duration)>,
     limits_version: AtomicU32,
     members: RwLock<Arc<Members>>,
     users: watch::Sender<Arc<Users>>,
@@ -112,7 +113,7 @@ impl CoreHandle {
                 status: Mutex::default(),
                 metrics: Metrics::default(),
                 corrupt_keys: CorruptKeys::default(),
-                read_context: RwLock::new((ReadContext::default(), Instant::now())),
+                read_context: RwLock::new((ReadContext::default(), uptime())),
                 limits_version: AtomicU32::new(0),
                 members: RwLock::default(),
                 users: watch::Sender::default(),
@@ -318,14 +319,14 @@ impl CoreHandle {
     pub(crate) fn read_context(&self) -> ReadContext {
         let (context, since) = *self.shared.read_context.read();
         // This server's own Unix time may be wrong.
-        context.at_us(context.now.0 * 1000 + since.elapsed().as_micros() as u64)
+        context.at_us(context.now.0 * 1000 + uptime().saturating_sub(since).as_micros() as u64)
     }
 
     /// Publishes the context for reads of the current state. Call this before reporting the state's
     /// last entry to the core as applied.
     pub fn publish_read_context(&self, context: ReadContext) {
         let mut published = self.shared.read_context.write();
-        let since = if context.now > published.0.now { Instant::now() } else { published.1 };
+        let since = if context.now > published.0.now { uptime() } else { published.1 };
         if context.limits != published.0.limits {
             self.shared.limits_version.fetch_add(1, Ordering::Release);
         }

@@ -72,7 +72,7 @@ impl CoreBuilder {
             group: GROUP,
             shard,
             replica,
-            started: Instant::now(),
+            started: pontoon_os::uptime(),
             tick: settings.tick,
             next_tick: Instant::now() + settings.tick,
             events,

@@ -44,7 +44,8 @@ pub(crate) struct Core {
     /// `None`: this server has no state yet.
     pub(crate) shard: Option<ShardId>,
     pub(crate) replica: Replica,
-    pub(crate) started: Instant,
+    /// The machine's uptime when the server started.
+    pub(crate) started: Duration,
     pub(crate) tick: Duration,
     pub(crate) next_tick: Instant,
     pub(crate) events: Receiver<Event>,
@@ -124,7 +125,7 @@ impl Drop for Core {
 
 impl Core {
     fn read_clocks(&mut self) {
-        let uptime_us = self.started.elapsed().as_micros() as u64;
+        let uptime_us = pontoon_os::uptime().saturating_sub(self.started).as_micros() as u64;
         self.replica.step(Input::Clock { unix_ms: unix_ms(), uptime_us });
     }
 

@@ -1,7 +1,5 @@
 //! The ids and permits of client handles.
 
-use std::time::Duration;
-
 use tokio::runtime::Handle;
 
 use super::*;
