@@ -9,7 +9,7 @@ use std::{
 };
 
 use nix::sys::signal::Signal;
-use pontoon_net::tls;
+use pontoon_net::{admin_port::CONNECTIONS_MAX, tls};
 use pontoon_resp::Reply;
 use rustls::{ClientConnection, StreamOwned};
 
@@ -94,6 +94,18 @@ fn a_proxy_is_ready_only_while_it_should_get_new_clients() {
     proxy.process.signal(Signal::SIGTERM);
     wait_until("the proxy leaves", || http_get(admin, "/readyz") == (503, "this proxy is stopping\n".into()));
     assert_eq!(proxy.connect().ask("INCR counter"), Reply::Integer(1));
+}
+
+#[test]
+fn idle_connections_do_not_fail_a_proxys_health_checks() {
+    let (cluster, admin) = (Cluster::stopped(1, 1, &[]), free_port());
+    let _proxy = Proxy::start(&cluster, &["--admin-listen", &format!("127.0.0.1:{admin}")]);
+    let idle = [(); 2 * CONNECTIONS_MAX].map(|()| TcpStream::connect(("127.0.0.1", admin)).unwrap());
+    assert_eq!(http_get(admin, "/livez").0, 200);
+    // The check didn't have to wait until the others had timed out.
+    let mut newest = idle.last().unwrap();
+    newest.write_all(b"GET /livez HTTP/1.0\r\n\r\n").unwrap();
+    assert!(io::read_to_string(newest).unwrap().ends_with("alive\n"));
 }
 
 #[test]

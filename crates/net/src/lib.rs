@@ -8,6 +8,7 @@
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
+pub mod admin_port;
 pub mod memory;
 pub mod multiplexer;
 mod reload;

@@ -1,12 +1,6 @@
 //! The proxy's admin port, which serves Prometheus metrics and health checks over HTTP.
 
-use std::{
-    convert::Infallible,
-    future::ready,
-    io, net,
-    rc::Rc,
-    time::{Duration, SystemTime},
-};
+use std::{convert::Infallible, future::ready, io, net, rc::Rc, time::SystemTime};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -18,23 +12,15 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::TokioIo;
-use pontoon_net::tls::Acceptor;
-use prometheus_client::{encoding::prometheus_text, registry::Registry};
-use tokio::{
-    net::TcpListener,
-    task::JoinSet,
-    time::{sleep, timeout},
+use pontoon_net::{
+    admin_port::{self, HEADER_BYTES_MAX},
+    tls::Acceptor,
 };
+use prometheus_client::{encoding::prometheus_text, registry::Registry};
+use tokio::{net::TcpListener, task::spawn_local};
 
-use super::{ACCEPT_PAUSE, Proxy};
+use super::Proxy;
 use crate::router::register_metric;
-
-/// Maximum number of open connections. Further ones wait to be accepted.
-const CONNECTIONS_MAX: usize = 32;
-/// Time limit for a connection, which carries only one request.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum length of a request's header.
-const HEADER_BYTES_MAX: usize = 16 << 10;
 
 /// Hands the socket to the runtime of the calling task.
 pub(super) fn register(listener: net::TcpListener) -> io::Result<TcpListener> {
@@ -43,23 +29,14 @@ pub(super) fn register(listener: net::TcpListener) -> io::Result<TcpListener> {
 }
 
 pub(super) async fn serve(listener: TcpListener, proxy: Rc<Proxy>) {
-    let mut connections = JoinSet::new();
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted,
-            Some(_) = connections.join_next() => continue,
-        };
-        let Ok((stream, _)) = accepted else {
-            sleep(ACCEPT_PAUSE).await;
-            continue;
-        };
+    admin_port::accept(listener, |stream, _, place| {
         let proxy = proxy.clone();
         let service = service_fn(move |request| ready(Ok::<_, Infallible>(respond(&request, &proxy))));
         let mut http = http1::Builder::new();
         http.keep_alive(false).max_buf_size(HEADER_BYTES_MAX);
-        connections
-            .spawn_local(timeout(CONNECTION_TIMEOUT, http.serve_connection(TokioIo::new(stream), service)));
-    }
+        spawn_local(place.run(http.serve_connection(TokioIo::new(stream), service)));
+    })
+    .await;
 }
 
 fn respond(request: &Request<Incoming>, proxy: &Proxy) -> Response<Full<Bytes>> {

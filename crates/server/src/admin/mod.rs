@@ -14,7 +14,6 @@ use std::{
     net::{SocketAddr, TcpListener},
     sync::{Arc, OnceLock},
     thread::{self, JoinHandle},
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -27,28 +26,19 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
-use pontoon_net::tls::is_offered;
-use pontoon_net::unauthenticated::UnauthenticatedList;
+use pontoon_net::{
+    admin_port::{self, HEADER_BYTES_MAX},
+    tls::is_offered,
+};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     runtime::Builder,
     sync::oneshot,
-    task::yield_now,
-    time::{sleep, timeout},
 };
 
 use self::console::{Browser, Console};
 use crate::{client::Service, core::CoreHandle};
-
-/// Maximum number of open connections. Beyond that, each new connection replaces the oldest one.
-const CONNECTIONS_MAX: usize = 32;
-/// Timeout for a connection, which carries only one request.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum length of a request's header.
-const HEADER_BYTES_MAX: usize = 16 << 10;
-/// Pause after the server couldn't accept a connection, probably for lack of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 const PATHS: &str = "/         the console\n\
     /metrics  Prometheus metrics\n\
@@ -130,31 +120,15 @@ async fn follow_users(pages: &Pages) {
 
 async fn accept(listener: TcpListener, pages: Arc<Pages>) {
     let listener = tokio::net::TcpListener::from_std(listener).expect("the thread has a runtime");
-    let unauthenticated = Arc::new(UnauthenticatedList::default());
-    loop {
-        match listener.accept().await {
-            Ok((stream, address)) => {
-                if unauthenticated.count() >= CONNECTIONS_MAX {
-                    unauthenticated.evict_oldest();
-                }
-                let (pages, entry) = (pages.clone(), unauthenticated.enter());
-                tokio::spawn(async move {
-                    tokio::select! {
-                        answered = timeout(CONNECTION_TIMEOUT, serve_connection(stream, address, pages)) => {
-                            if let Ok(Err(error)) = answered {
-                                tracing::debug!(%address, %error, "admin connection lost");
-                            }
-                        }
-                        () = entry.evicted() => {}
-                    }
-                });
-                // Lets the tasks of open connections respond before a flood of new connections
-                // evicts them.
-                yield_now().await;
+    admin_port::accept(listener, |stream, address, place| {
+        let served = serve_connection(stream, address, pages.clone());
+        tokio::spawn(place.run(async move {
+            if let Err(error) = served.await {
+                tracing::debug!(%address, %error, "admin connection lost");
             }
-            Err(_) => sleep(ACCEPT_PAUSE).await,
-        }
-    }
+        }));
+    })
+    .await;
 }
 
 /// Serves a connection, with TLS if the other side wants that and the server has a certificate.
@@ -222,6 +196,7 @@ impl Pages {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_net::admin_port::{CONNECTION_TIMEOUT, CONNECTIONS_MAX};
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         runtime::Handle,
