@@ -109,6 +109,32 @@ fn idle_connections_do_not_fail_a_proxys_health_checks() {
 }
 
 #[test]
+fn a_shared_proxy_says_whom_it_refuses_and_why() {
+    let cluster = Cluster::start(1, &[]);
+    let [certificate, key] = write_certificate(&cluster.path(""), "127.0.0.1");
+    let files = ["--listen-cert-file", &certificate, "--listen-key-file", &key];
+    let mut program = pontoon(&[]);
+    program.stderr(fs::File::create(cluster.path("proxy.log")).unwrap());
+    let flags = [files, ["--connections-max", "1", "--log-level", "warn"]].concat();
+    let mut proxy = Proxy::start_program(program, &cluster, &flags);
+    let mut client = connect(&proxy, &certificate, None);
+    let address = client.sock.local_addr().unwrap();
+    ask(&mut client, "AUTH default sesame", "+OK\r\n").unwrap();
+    let wrong = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
+    for login in ["HELLO 3 AUTH shop sesame", "AUTH shop sesame"] {
+        ask(&mut client, login, wrong).unwrap();
+    }
+    let _silent = TcpStream::connect(&proxy.address).unwrap();
+    ask(&mut connect(&proxy, &certificate, None), "PING", "-ERR max number of clients reached\r\n").unwrap();
+    drop(client);
+    assert!(proxy.stop().success());
+    let log = fs::read_to_string(cluster.path("proxy.log")).unwrap();
+    for line in [&format!("user=\"shop\" address={address}"), "raise --connections-max"] {
+        assert!(log.contains(line) && !log.contains("sesame"), "{log}");
+    }
+}
+
+#[test]
 fn the_doctor_reports_credentials_that_will_fail_later() {
     let cluster = Cluster::start(1, &[]);
     let mut admin = cluster.connect(cluster.await_leader());

@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 pub mod admin_port;
+mod log_throttle;
 pub mod memory;
 pub mod multiplexer;
 mod reload;
@@ -18,6 +19,7 @@ pub mod tls;
 mod transport;
 pub mod unauthenticated;
 
+pub use log_throttle::LogThrottle;
 pub use reload::{Load, Reloaded, has_failed_reload};
 pub use socket::set_client_options;
 pub use transport::{Stream, Streams, Transport};

@@ -27,6 +27,7 @@ use pontoon_clerk::{
     transport::Transport,
 };
 use pontoon_net::{
+    LogThrottle,
     tls::Acceptor,
     unauthenticated::{ACCEPTS_PER_YIELD, UnauthenticatedList},
 };
@@ -120,8 +121,10 @@ pub struct Proxy {
     drains_from: Cell<Option<Duration>>,
     /// Tells the unfinished handshakes that the drain has begun.
     draining: Notify,
-    /// The earliest time at which another failed handshake is logged.
-    next_handshake_log: Cell<Duration>,
+    /// Limits the log lines about refused clients, which anyone can cause.
+    refusal_log: LogThrottle,
+    /// Separate from `refusal_log`, so that many failed logins can't hide a full proxy.
+    login_log: LogThrottle,
     /// Wakes the task of each client.
     wakers: RefCell<BTreeMap<RelayId, Waker>>,
     /// Wakes the router's task.
@@ -162,7 +165,8 @@ impl Proxy {
             is_stopping: Cell::new(false),
             drains_from: Cell::new(None),
             draining: Notify::new(),
-            next_handshake_log: Cell::default(),
+            refusal_log: LogThrottle::default(),
+            login_log: LogThrottle::default(),
             wakers: RefCell::default(),
             needed: Notify::new(),
         });
@@ -187,6 +191,7 @@ impl Proxy {
         let (close, closed) = oneshot::channel::<()>();
         let mut unstarted = Some(self.clone().run_router(closed));
         let mut router = unstarted.take_if(|_| !self.settings.is_lazy).map(spawn_local);
+        let mut refusals = JoinSet::new();
         let mut ids = (0..).map(RelayId);
         for id in &mut ids {
             let accepted = tokio::select! {
@@ -205,7 +210,7 @@ impl Proxy {
                 {
                     clients.spawn_local(client::serve(self.clone(), id, incoming));
                 }
-                Ok(incoming) => incoming.refuse(&self).await,
+                Ok(incoming) => incoming.refuse(&self, &mut refusals).await,
                 Err(error) => {
                     warn!(%error, "cannot accept a client");
                     sleep(ACCEPT_PAUSE).await;
@@ -295,6 +300,17 @@ impl Proxy {
                 Some(None) => info!("the proxy can fail over again"),
                 None => {}
             }
+        }
+    }
+
+    /// Reports a client that was refused or replaced because of the connection limit.
+    fn on_full(&self) {
+        self.router.borrow_mut().counts.refused_clients += 1;
+        if self.refusal_log.allows("full") {
+            warn!(
+                connections_max = self.settings.connections_max,
+                "max number of clients reached, refusing clients: raise --connections-max, or add a proxy"
+            );
         }
     }
 

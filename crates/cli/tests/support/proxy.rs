@@ -23,13 +23,18 @@ impl Proxy {
     /// Like [`Proxy::start`], with another `pontoon` binary.
     pub fn start_program(mut program: Command, cluster: &Cluster, extra: &[&str]) -> Proxy {
         let servers = cluster.addresses().join(",");
-        let defaults = [["--listen", "127.0.0.1:0"], ["--servers", &servers], ["--request-timeout", "60s"]];
+        let defaults = [
+            ["--listen", "127.0.0.1:0"],
+            ["--servers", &servers],
+            ["--request-timeout", "60s"],
+            ["--log-level", "off"],
+        ];
         let is_given = |flag: &str| {
             extra.contains(&flag) || flag == "--request-timeout" && extra.contains(&"--wait-for-majority")
         };
         let mut process = Process::spawn(
             program
-                .args(["proxy", "--stop-on-stdin-eof", "--log-level", "off"])
+                .args(["proxy", "--stop-on-stdin-eof"])
                 .args(defaults.iter().filter(|[flag, _]| !is_given(flag)).flatten())
                 .args(extra)
                 .stdin(Stdio::piped())

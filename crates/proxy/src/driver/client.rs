@@ -5,6 +5,7 @@ use std::{
     future::{poll_fn, ready},
     io,
     mem::MaybeUninit,
+    net::SocketAddr,
     pin::{Pin, pin},
     rc::Rc,
     sync::Arc,
@@ -77,16 +78,17 @@ pub(super) fn serve(proxy: Rc<Proxy>, id: RelayId, incoming: Incoming) -> impl F
         tokio::select! {
             biased;
             () = run(&proxy, id, &entry, incoming) => {}
-            Some(_) = replaced => proxy.router.borrow_mut().counts.refused_clients += 1,
+            Some(_) = replaced => proxy.on_full(),
         }
     }
 }
 
 async fn run(proxy: &Rc<Proxy>, id: RelayId, entry: &RefCell<Option<Unauthenticated>>, incoming: Incoming) {
+    let address = incoming.address();
     let Some((mut reader, mut writer, _certificate)) = incoming.open(proxy).await else { return };
     let interrupt = Arc::default();
     let mut own = Registered::new(proxy, id, Relay::new(id), &interrupt).await;
-    if !relay_bytes(proxy, &mut own.relay, entry, interrupt, &mut reader, &mut writer).await {
+    if !relay_bytes(proxy, &mut own.relay, address, entry, interrupt, &mut reader, &mut writer).await {
         proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
             bytes = own.relay.bytes(),
@@ -94,6 +96,11 @@ async fn run(proxy: &Rc<Proxy>, id: RelayId, entry: &RefCell<Option<Unauthentica
         );
     }
     drop(own);
+    linger(reader, writer).await;
+}
+
+/// Closes a connection so that the client gets its last replies.
+pub(super) async fn linger(mut reader: Reader, mut writer: Writer) {
     if writer.shutdown().await.is_ok() {
         drop(timeout(LINGER, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await);
     }
@@ -103,6 +110,7 @@ async fn run(proxy: &Rc<Proxy>, id: RelayId, entry: &RefCell<Option<Unauthentica
 async fn relay_bytes(
     proxy: &Rc<Proxy>,
     relay: &mut Relay,
+    address: Option<SocketAddr>,
     entry: &RefCell<Option<Unauthenticated>>,
     interrupt: Arc<Interrupt>,
     reader: &mut Reader,
@@ -127,6 +135,9 @@ async fn relay_bytes(
             relay.advance(now, router);
             relay.wake_at(now, router)
         });
+        if let Some(user) = relay.take_refused_user() {
+            log_refused_login(proxy, &user, address);
+        }
         if !relay.buffers().to_client.is_empty()
             && !is_gone
             && relay.is_settled()
@@ -193,6 +204,16 @@ async fn relay_bytes(
         }
         let Buffers { from_client, to_client } = relay.buffers();
         progress += (from_client.len().saturating_sub(input) + output.saturating_sub(to_client.len())) as u64;
+    }
+}
+
+/// Writes the same audit line as a server, which sees only the proxy's address.
+#[cold]
+fn log_refused_login(proxy: &Proxy, user: &str, address: Option<SocketAddr>) {
+    if let Some(address) = address
+        && proxy.login_log.allows(&address.ip().to_string())
+    {
+        warn!(target: "audit", ?user, %address, outcome = "refused", "login");
     }
 }
 

@@ -1,23 +1,26 @@
 //! Sets up an accepted connection, with TLS if the port has a certificate.
 
-use std::{io, time::Duration};
+use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 
 use pontoon_clerk::transport::{Reader, Writer};
 use pontoon_net::tls::{Accepted, CertificateUse};
 use tokio::{
     io::AsyncWriteExt,
     net::{TcpStream, UnixStream},
-    time::sleep,
+    task::JoinSet,
+    time::{sleep, timeout},
 };
 use tracing::warn;
 
-use super::Proxy;
+use super::{Proxy, client::linger};
 
 /// How long a draining proxy still waits for a handshake.
 const DRAIN_GRACE: Duration = Duration::from_secs(1);
 
-/// Minimum time between two log lines about failed handshakes, which anyone can cause.
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Limits on the handshakes that only serve to tell a client that the proxy is full. Further
+/// clients are disconnected without an error.
+const REFUSALS_MAX: usize = 16;
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection from which nothing has been read yet.
 pub(super) enum Incoming {
@@ -28,6 +31,14 @@ pub(super) enum Incoming {
 type Opened = (Reader, Writer, Option<CertificateUse>);
 
 impl Incoming {
+    /// Returns the client's address, or `None` if it uses a Unix socket or has left.
+    pub(super) fn address(&self) -> Option<SocketAddr> {
+        match self {
+            Incoming::Tcp(stream) => stream.peer_addr().ok(),
+            Incoming::Unix(_) => None,
+        }
+    }
+
     /// Returns `None` if the client leaves or fails its handshake, or the proxy stops first.
     pub(super) async fn open(self, proxy: &Proxy) -> Option<Opened> {
         let stream = match self {
@@ -51,16 +62,28 @@ impl Incoming {
         })
     }
 
-    /// Turns a client away because the proxy is full.
-    pub(super) async fn refuse(self, proxy: &Proxy) {
-        proxy.router.borrow_mut().counts.refused_clients += 1;
-        // A client that uses TLS can't read the error, and a handshake would cost too much.
-        if proxy.settings.tls.is_none()
-            && let Some((_reader, mut writer, _)) = self.open(proxy).await
-        {
-            // A new socket has room for a line. An error means that the client is gone.
-            drop(writer.write_all(b"-ERR max number of clients reached\r\n").await);
+    /// Turns a client away because the proxy is full. With TLS, that takes a task in `refusals`.
+    pub(super) async fn refuse(self, proxy: &Rc<Proxy>, refusals: &mut JoinSet<()>) {
+        proxy.on_full();
+        while refusals.try_join_next().is_some() {}
+        if proxy.settings.tls.is_none() {
+            // A new socket has room for a line, so this doesn't wait for the client.
+            self.send_refusal(proxy).await;
+        } else if refusals.len() < REFUSALS_MAX {
+            let proxy = proxy.clone();
+            let refuse = async move {
+                if let Some((reader, writer)) = self.send_refusal(&proxy).await {
+                    linger(reader, writer).await;
+                }
+            };
+            refusals.spawn_local(async { timeout(REFUSAL_TIMEOUT, refuse).await.unwrap_or_default() });
         }
+    }
+
+    async fn send_refusal(self, proxy: &Proxy) -> Option<(Reader, Writer)> {
+        let (reader, mut writer, _) = self.open(proxy).await?;
+        writer.write_all(b"-ERR max number of clients reached\r\n").await.ok()?;
+        Some((reader, writer))
     }
 }
 
@@ -77,12 +100,10 @@ async fn handshake(stream: TcpStream, proxy: &Proxy) -> Option<Accepted> {
         accepted = tls.accept(stream, address) => accepted,
         () = drained => return None,
     };
-    let now = proxy.start.elapsed();
     if let Err(error) = &accepted
         && error.kind() == io::ErrorKind::Other
-        && now >= proxy.next_handshake_log.get()
+        && proxy.refusal_log.allows("handshake")
     {
-        proxy.next_handshake_log.set(now + LOG_INTERVAL);
         warn!(%address, %error, "refused a client");
     }
     accepted.ok()

@@ -53,6 +53,8 @@ pub(super) struct Client {
     pub(super) scripts: Scripts,
     pub(super) lifecycle: Lifecycle,
     pub(super) login: Login,
+    /// The user in the latest refused login, until the driver has logged it.
+    pub(super) refused_user: Option<Box<str>>,
     pub(super) redirect: Option<Redirect>,
     /// Whether a cache behind a `REDIRECT` may have missed an invalidation.
     pub(super) is_redirect_stale: bool,
@@ -74,6 +76,7 @@ impl Client {
             scripts: Scripts::default(),
             lifecycle: Lifecycle::OPEN,
             login: Login::Missing,
+            refused_user: None,
             redirect: None,
             is_redirect_stale: false,
             proved_at: None,

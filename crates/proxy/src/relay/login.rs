@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use pontoon_kv::acl::DEFAULT_USER;
 use pontoon_net::unauthenticated::REQUEST_LIMITS;
+use pontoon_resp::ErrorCode;
 
 use super::{Env, Relay, intake::hello_version, place::is_word, request::PendingRequest};
 use crate::{Router, logins::LoginDigest};
@@ -15,6 +16,9 @@ pub(super) const NO_AUTH: Bytes = Bytes::from_static(b"-NOAUTH Authentication re
 
 /// How many of a connection's pending requests are searched for a login.
 const GREETING_REQUESTS_MAX: usize = 4;
+
+/// User names in the log are truncated to this length.
+const USER_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Login {
@@ -31,6 +35,11 @@ impl Relay {
     /// Whether the client has logged in, or doesn't need to.
     pub fn is_authenticated(&self) -> bool {
         matches!(self.client.login, Login::Done)
+    }
+
+    /// Returns the user's name if a server has refused a login since the last call.
+    pub(crate) fn take_refused_user(&mut self) -> Option<Box<str>> {
+        self.client.refused_user.take()
     }
 
     /// Whether the client is authenticated, or will be once a server has answered it.
@@ -78,12 +87,24 @@ impl Relay {
 impl PendingRequest {
     /// The login in an `AUTH` or a `HELLO`.
     pub(super) fn login(&self) -> Option<LoginDigest> {
+        self.credentials().map(|(name, password)| LoginDigest::new(name, password))
+    }
+
+    /// Returns the user's name if this request is a login, and `reply` refuses its credentials.
+    pub(super) fn refused_user(&self, reply: &[u8]) -> Option<Box<str>> {
+        let (name, _) = self.credentials()?;
+        let error = str::from_utf8(reply.strip_prefix(b"-")?).ok()?;
+        let name = String::from_utf8_lossy(&name[..name.len().min(USER_BYTES_MAX)]);
+        ErrorCode::WrongPass.begins(error).then(|| name.into())
+    }
+
+    fn credentials(&self) -> Option<(&[u8], &[u8])> {
         let at = if hello_version(&self.words).is_some() { 2 } else { 0 };
         match self.words.get(at + 1..)? {
             _ if !is_word(&self.words, at, "auth") => None,
             [] => None,
-            [password] => Some(LoginDigest::new(DEFAULT_USER, password)),
-            [name, password, ..] => Some(LoginDigest::new(name, password)),
+            [password] => Some((DEFAULT_USER, password)),
+            [name, password, ..] => Some((name, password)),
         }
     }
 }

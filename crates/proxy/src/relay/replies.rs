@@ -57,7 +57,12 @@ impl Lane {
     fn on_reply(&mut self, frame: Bytes, client: &mut Client, env: &mut Env) {
         match self.queue.awaited() {
             Some(_) if frame[0] == b'-' && self.retries_transaction() => self.give_up(client, env),
-            Some(first) if first.kind.is_of_server() => self.deferred().replies.push(frame),
+            Some(first) if first.kind.is_of_server() => {
+                if let Some(user) = first.refused_user(&frame) {
+                    client.refused_user = Some(user);
+                }
+                self.deferred().replies.push(frame);
+            }
             _ if frame[0] == b'>' => client.buffers.to_client.extend_from_slice(&frame),
             // No blocking command replies with an integer. So the cancelled one has taken no data.
             Some(first) if first.is_cancelled() && frame[0] == b':' => self.restart_first(),

@@ -10,12 +10,12 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::acl::Denied;
+use pontoon_net::LogThrottle;
 use pontoon_replica::Answer;
 use pontoon_resp::Reply;
 use tokio::time::Instant;
 
 use super::{command::Reject, service::Service, state::ConnectionState};
-use crate::net::log_throttle::LogThrottle;
 
 /// Maximum length of a recorded key or name, in bytes. Longer ones are truncated.
 const OBJECT_BYTES_MAX: usize = 256;

@@ -13,8 +13,7 @@ use pontoon_kv::{
     ClusterId, ClusterMode, FeatureLevel, Keyspace, Limits, Slot,
     acl::{User, Users},
 };
-use pontoon_net::tls::Acceptor;
-use pontoon_net::unauthenticated::UnauthenticatedList;
+use pontoon_net::{LogThrottle, tls::Acceptor, unauthenticated::UnauthenticatedList};
 use pontoon_replica::{Answer, NotExecuted, Request, Topology};
 
 use super::{
@@ -37,7 +36,6 @@ use crate::{
         member_queries::MemberQueries,
     },
     diagnosis::{diagnostics::Diagnostics, sampler::ClientPort, slow, slow_log::SlowLog},
-    net::log_throttle::LogThrottle,
     peer::Peers,
     workers::{ComparedView, OnDemand, PinView},
 };

@@ -2,5 +2,4 @@
 
 pub(crate) mod buffer;
 pub(crate) mod future;
-pub(crate) mod log_throttle;
 pub(crate) mod text;

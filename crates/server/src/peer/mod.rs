@@ -50,6 +50,7 @@ use std::{
 use crossbeam_channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
 use pontoon_kv::{GroupId, Index, Limits, Members, NodeId, Term};
+use pontoon_net::LogThrottle;
 use pontoon_replica::{Gossip, Message, Recipient};
 use pontoon_resp::cluster::ShardId;
 use pontoon_storage::ProgressFile;
@@ -83,7 +84,6 @@ pub use self::{
     sink::PeerSink,
     snapshot_transfer::{SnapshotSink, SnapshotSource, SnapshotStage},
 };
-use crate::net::log_throttle::LogThrottle;
 
 /// How long [`Peers::stop`] waits for queued messages to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);

@@ -18,13 +18,13 @@ use std::{
 };
 
 use pontoon_kv::{Addresses, DirectoryId, NodeId};
+use pontoon_net::LogThrottle;
 use pontoon_wire::handshake::{Identity, Place};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{Cause, StartError};
 use crate::{
     Settings,
-    net::log_throttle::LogThrottle,
     peer::{self, NewcomerPort, Standing},
 };
 

@@ -2,8 +2,7 @@
 
 use parking_lot::Mutex;
 use pontoon_kv::{Corruption, Reader, StoreError};
-
-use crate::net::log_throttle::LogThrottle;
+use pontoon_net::LogThrottle;
 
 /// The first few keys with a corrupt value. After a restart, commands have to find them again.
 #[derive(Default)]

@@ -13,14 +13,15 @@ const PERIOD: Duration = Duration::from_secs(10);
 /// could otherwise produce any number of different lines.
 const LINES_MAX: usize = 16;
 
-/// Remembers the lines that were logged in the last [`PERIOD`].
+/// Remembers the lines that were logged in the last ten seconds.
 #[derive(Default)]
-pub(crate) struct LogThrottle {
+pub struct LogThrottle {
     logged: Mutex<HashMap<String, Instant>>,
 }
 
 impl LogThrottle {
-    pub(crate) fn allows(&self, line: &str) -> bool {
+    /// Returns whether to log a line now. `line` needs only the parts that set it apart.
+    pub fn allows(&self, line: &str) -> bool {
         let now = Instant::now();
         let mut logged = self.logged.lock();
         logged.retain(|_, at| now.duration_since(*at) < PERIOD);
