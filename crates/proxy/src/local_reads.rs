@@ -40,6 +40,10 @@ impl LocalReads {
         self.databases.unbounded_shr(database.into()) & 1 == 1
     }
 
+    pub(crate) fn is_enabled_anywhere(&self) -> bool {
+        self.databases != 0
+    }
+
     pub(crate) fn position(&self) -> Position {
         self.position
     }

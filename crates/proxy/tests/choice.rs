@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pontoon_connection::protocol::{Announcement, Changes, Condition, Notice, ReportedState, Role};
+use pontoon_connection::protocol::{Announcement, Changes, Condition, Notice, Position, ReportedState, Role};
 
 use crate::script::{NOTHING, Script, Server};
 
@@ -177,6 +177,49 @@ fn a_client_is_not_moved_if_it_could_notice() {
         choose_c(&mut script);
         assert_eq!(script.send(1, "GET k"), ["a < GET k"], "{request}");
     }
+}
+
+fn message(position: u128) -> Notice {
+    Notice::Messages(Position(position), format!("+m{position}\r\n").into())
+}
+
+/// A subscriber that is moving from a to c. Message 8 has since arrived from a.
+fn moving_subscriber() -> Script {
+    let mut script = Script::new();
+    let subscriptions = Changes { is_reset: false, elements: vec![(vec!["0".into(), "k".into()], true)] };
+    script.connect_with(1, "SUBSCRIBE k", ReportedState { subscriptions, ..ReportedState::default() });
+    script.notify(1, message(6));
+    choose_c(&mut script);
+    script.local_databases = Some(2);
+    script.pass(200);
+    assert_eq!(script.notify(1, message(7)), ["1 < +m7", "1 -> c", "c < RENEW 7 0 k"]);
+    assert_eq!(script.notify_from(1, "a", message(8)), NOTHING);
+    script
+}
+
+#[test]
+fn a_subscriber_moves_if_it_would_prevent_local_reads() {
+    let mut script = moving_subscriber();
+    assert_eq!(script.send(1, "GET k"), NOTHING);
+    assert_eq!(script.reply_from(1, "c", "+OK;+OK"), ["c < GET k"]);
+    assert_eq!(script.notify_from(1, "c", message(8)), ["1 < +m8"]);
+}
+
+#[test]
+fn a_new_subscription_interrupts_a_subscribers_move() {
+    let mut script = moving_subscriber();
+    assert_eq!(script.send(1, "SUBSCRIBE l"), NOTHING);
+    assert_eq!(script.reply_from(1, "c", "+OK;+OK"), ["1 < +m8", "a < SUBSCRIBE l", "a < STATE"]);
+}
+
+#[test]
+fn a_subscriber_that_cannot_move_misses_no_message() {
+    assert_eq!(moving_subscriber().reply_from(1, "c", "+OK;-ERR missed"), ["1 < +m8"]);
+    assert_eq!(moving_subscriber().lose_link(1), ["1 -> c", "c < RENEW 7 0 k"]);
+    let mut script = moving_subscriber();
+    assert_eq!(script.pass(1_000), ["1 < +m8"]);
+    script.pass(60_000);
+    assert_eq!(script.notify(1, message(9)), ["1 < +m9", "1 -> c", "c < RENEW 9 0 k"]);
 }
 
 #[test]

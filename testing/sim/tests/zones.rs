@@ -2,8 +2,9 @@
 //!
 //! The limits are for the median, because a simulated thread sometimes waits for half a trip.
 
-use pontoon_kv::Reply;
+use pontoon_kv::{Change, Reply};
 use pontoon_proxy::Settings;
+use pontoon_replica::Request;
 use pontoon_sim::{
     cluster::Cluster,
     time::{MS, SECOND},
@@ -202,4 +203,36 @@ fn busy_consumers_of_a_group_do_not_wait_for_each_other() {
             &format!("XREADGROUP GROUP g # COUNT 1 BLOCK 0 STREAMS {key} >"),
         )
     });
+}
+
+#[test]
+fn a_subscriber_follows_its_proxy_and_misses_no_message() {
+    for seed in 1..=2 {
+        let setup = Setup { sync_us: (20, 200), steady_proxy_links: true, ..Setup::new(seed, 3) };
+        let world = &mut World::new(setup, Trace::Off);
+        world.add_proxy((0..3).map(|server| world.address_of(server)).collect(), None);
+        world.run_for(3 * SECOND).unwrap();
+        let settings = vec![("db0-reads".into(), "1".into())];
+        world.request(0, Request::Change(Change::Set { settings })).unwrap();
+        let [subscriber, publisher, reader] = [(); 3].map(|()| world.add_manual_client());
+        world.send_request_of(subscriber, "SUBSCRIBE news");
+        await_reply(world, subscriber);
+        let home = (world.route_of_proxy().unwrap() + 1) % 3;
+        world.spread_over_zones(home, TRIP_US / 2);
+        let (messages, reads) = (800, 100);
+        for number in 0..messages {
+            world.send_request_of(publisher, &format!("PUBLISH news {number}"));
+            if number >= messages - reads {
+                world.send_request_of(reader, "GET k");
+            }
+            world.run_for(TRIP_US / 2).unwrap();
+        }
+        for number in 0..messages {
+            let message = ["message".into(), "news".into(), number.to_string().into()].map(Reply::Bytes);
+            assert_eq!(await_reply(world, subscriber), Reply::Array(message.into()), "seed {seed}");
+        }
+        assert_eq!(world.route_of_proxy(), Some(home), "seed {seed}");
+        let local = world.counts().get("local reads");
+        assert!(local > reads * 3 / 4, "seed {seed}: {local} local reads");
+    }
 }

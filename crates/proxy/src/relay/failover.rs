@@ -4,6 +4,9 @@
 //! **successor** link and restores the context on it, and only then drops the old link. If the
 //! successor fails, for example because the password has changed since the client logged in, the
 //! client stays where it is.
+//!
+//! A subscriber's successor resumes at the lane's cursor, so the old link isn't read meanwhile.
+//! Whichever link remains then continues from the same message.
 
 use std::time::Duration;
 
@@ -14,7 +17,7 @@ use pontoon_kv::registry::{self, QUERY};
 use super::{
     Env,
     client::Client,
-    lane::Lane,
+    lane::{Cursor, Lane},
     link::{Link, Received},
     queue::InFlight,
     request::{self, Kind, PendingRequest},
@@ -59,6 +62,8 @@ struct Successor {
 enum Reason {
     Retry,
     Choice,
+    /// A subscriber's messages from the old server are preventing local reads on the new one.
+    LocalReads,
 }
 
 /// The latest attempt on another server.
@@ -146,12 +151,12 @@ impl Lane {
     /// Returns whether the requests must wait for a successor.
     #[cold]
     pub(super) fn awaits_successor(&mut self, client: &Client, env: &mut Env) -> bool {
-        if let Some(route) = self.better_route(client, env) {
+        if let Some((route, reason)) = self.better_route(client, env) {
             // A client that always has requests in flight would otherwise never follow.
             if self.queue.sent() > 0 {
                 return true;
             }
-            self.open_successor(route, Reason::Choice, client, env);
+            self.open_successor(route, reason, client, env);
         }
         self.successor().is_some()
     }
@@ -179,6 +184,11 @@ impl Lane {
         }
     }
 
+    /// Whether the link's frames must stay unread until its successor is ready or has failed.
+    pub(super) fn holds_messages(&self) -> bool {
+        self.successor().is_some_and(|successor| successor.reason == Reason::LocalReads)
+    }
+
     fn successor(&self) -> Option<&Successor> {
         self.failover.as_ref()?.successor.as_ref()
     }
@@ -195,7 +205,7 @@ impl Lane {
 
     fn retry(&mut self, client: &Client, env: &mut Env) {
         if self.successor().is_none()
-            && self.may_leave_link(client)
+            && self.may_leave_link(Reason::Retry, client)
             && let Some(failed) = self.link.state.route()
             && let Some(route) = env.router.shard_mut(self.shard).route_for_retry(failed, env.now)
         {
@@ -204,23 +214,39 @@ impl Lane {
     }
 
     /// Whether another link can take over without an error for the client.
-    fn may_leave_link(&self, client: &Client) -> bool {
-        self.needs_link(client)
-            && !client.context.is_bound_to_server()
-            && self.queue.in_flight().all(PendingRequest::is_retryable)
+    fn may_leave_link(&self, reason: Reason, client: &Client) -> bool {
+        let keeps_pushes = match reason {
+            Reason::Retry | Reason::Choice => !client.context.is_bound_to_server(),
+            Reason::LocalReads => self.may_resume_subscriptions(client),
+        };
+        keeps_pushes && self.needs_link(client) && self.queue.in_flight().all(PendingRequest::is_retryable)
     }
 
-    /// Returns a better route for the next request, if the client wouldn't notice the switch.
-    fn better_route(&self, client: &Client, env: &Env) -> Option<RouteId> {
+    /// Whether the context and the cursor describe all pushes that the link would deliver. A change
+    /// on another lane ends that, because the link isn't ready until it has confirmed the change.
+    fn may_resume_subscriptions(&self, client: &Client) -> bool {
+        client.context.is_subscriber()
+            && !(client.context.has_cache || client.context.has_redirect)
+            && matches!(self.cursor, Cursor::At(_))
+            && self.link.state.is_ready()
+            && !client.multi_shard.is_gathering()
+    }
+
+    /// Returns a better route, if the client wouldn't notice the switch. Most clients switch before
+    /// their next request, but a subscriber may never send one.
+    fn better_route(&self, client: &Client, env: &Env) -> Option<(RouteId, Reason)> {
         let stream = self.link.state.stream().filter(|stream| stream.stays_until <= env.now)?;
-        let route =
-            env.router.shard(self.shard).destination(stream.route, client.intake.redirect_member, env.now)?;
-        let is_between_requests = self.link.state.is_ready()
-            && self.queue.has_unsent()
-            && self.failover.is_none()
-            && !client.multi_shard.has_visited();
-        let has_state = client.context.listens() || !self.transaction.is_empty();
-        (is_between_requests && !has_state && self.may_leave_link(client)).then_some(route.id)
+        let shard = env.router.shard(self.shard);
+        let route = shard.destination(stream.route, client.intake.redirect_member, env.now)?;
+        let reason = if client.context.listens() { Reason::LocalReads } else { Reason::Choice };
+        let is_due = if reason == Reason::LocalReads {
+            shard.local_reads.is_enabled_anywhere() && self.successor().is_none() && client.takes_replies()
+        } else {
+            self.queue.has_unsent() && self.failover.is_none()
+        };
+        let is_between_requests =
+            self.link.state.is_ready() && self.transaction.is_empty() && !client.multi_shard.has_visited();
+        (is_due && is_between_requests && self.may_leave_link(reason, client)).then_some((route.id, reason))
     }
 
     fn open_successor(&mut self, route: RouteId, reason: Reason, client: &Client, env: &mut Env) {
@@ -244,7 +270,7 @@ impl Lane {
         else {
             return;
         };
-        if !self.may_leave_link(client) || successor.link.must_close(&client.context, env) {
+        if !self.may_leave_link(successor.reason, client) || successor.link.must_close(&client.context, env) {
             return;
         }
         let is_opening = successor.link.state.stream().is_some() && env.now < successor.timeout_at;
@@ -275,7 +301,5 @@ impl Lane {
         self.note_member(client, env.router);
         self.queue.rewind(InFlight::MayHaveRun);
         client.invalidate_cache();
-        // Notices may have arrived right behind the context.
-        self.receive_replies(client, env);
     }
 }

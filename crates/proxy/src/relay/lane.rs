@@ -107,6 +107,8 @@ impl Lane {
         }
         if self.failover.is_some() {
             self.advance_successor(client, env);
+            // Frames may be waiting on whichever link remains.
+            self.receive_replies(client, env);
         }
     }
 
@@ -143,6 +145,7 @@ impl Lane {
                 let deadline = self.time_limit(router).map(|limit| self.deadline.wake_at(limit, now));
                 deadline.into_iter().chain(self.failover_wake_at(now, router)).min()
             }
+            None if self.failover.is_some() => self.failover_wake_at(now, router),
             at => at,
         };
         match self.link.state.wake_at() {
@@ -153,8 +156,9 @@ impl Lane {
 
     /// Returns the link and its successor, if any.
     pub(super) fn ends(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
+        let is_paused = self.is_paused || self.holds_messages();
         let successor = self.failover.as_mut().and_then(|failover| failover.successor_mut()?.end(false));
-        self.link.end(self.is_paused).into_iter().chain(successor)
+        self.link.end(is_paused).into_iter().chain(successor)
     }
 
     pub(super) fn on_link_lost(&mut self, id: u64, reason: &str, client: &mut Client, env: &mut Env) {

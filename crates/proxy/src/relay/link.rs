@@ -33,7 +33,8 @@ pub struct LinkEnd<'a> {
     pub from_server: &'a mut BytesMut,
     /// Bytes to send, even if the connection isn't open yet.
     pub to_server: &'a mut BytesMut,
-    /// Whether to stop reading, because too many replies are queued behind another shard's.
+    /// Whether to stop reading, because too many replies are queued behind another shard's, or
+    /// because a subscriber is moving to another server.
     pub is_paused: bool,
 }
 

@@ -28,6 +28,9 @@ const TRIAL_PAUSE: Duration = Duration::from_secs(10);
 
 impl Lane {
     pub(super) fn receive_replies(&mut self, client: &mut Client, env: &mut Env) {
+        if self.holds_messages() {
+            return;
+        }
         while !self.withholds_pop(client)
             && let Some(received) = self.link.receive(env)
         {
