@@ -99,7 +99,7 @@ impl Drop for Up {
         let logs = files(&self.dir, ".log");
         if !self.process.is_reaped() {
             let ports: Vec<u16> = (self.port..).take(logs.len()).collect();
-            digests::compare(|| ports.to_vec(), None).unwrap();
+            digests::compare(&ports, None).unwrap();
             self.process.signal(Signal::SIGTERM);
             assert!(self.process.wait().success());
         }

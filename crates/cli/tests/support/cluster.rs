@@ -340,20 +340,7 @@ impl Cluster {
 
     /// Returns the members as a server knows them, each with its id and role.
     pub fn members(&self, id: usize) -> Option<Vec<(i64, String)>> {
-        let Reply::Array(rows) = Connection::open(self.port(id)).ok()?.try_call(&["PONTOON", "MEMBERS"])?
-        else {
-            return None;
-        };
-        let member = |row: &Reply| match row {
-            Reply::Array(row) => match &row[..] {
-                [Reply::Integer(id), Reply::Bytes(role), ..] => {
-                    Some((*id, String::from_utf8_lossy(role).into_owned()))
-                }
-                _ => None,
-            },
-            _ => None,
-        };
-        rows.iter().map(member).collect()
+        digests::members(&Connection::open(self.port(id)).ok()?.try_call(&["PONTOON", "MEMBERS"])?)
     }
 
     /// Waits until a server knows these members, all of which vote.
@@ -378,17 +365,8 @@ impl Cluster {
     /// Waits until the running replicas of each shard have applied the same entries, and compares
     /// their states. Returns one digest per shard.
     pub fn assert_states_equal(&self) -> Vec<Digest> {
-        // A removed server closes its port, possibly while we are waiting.
-        let is_member = |id: &usize| {
-            !self
-                .log(*id)
-                .lines()
-                .rev()
-                .take_while(|line| !line.contains(" recovered "))
-                .any(|line| line.contains("this server was removed"))
-        };
-        let ports = || self.running().into_iter().filter(is_member).map(|id| self.port(id)).collect();
-        digests::compare(ports, self.password).unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
+        let ports = Vec::from_iter(self.running().into_iter().map(|id| self.port(id)));
+        digests::compare(&ports, self.password).unwrap_or_else(|error| panic!("{error}\n{}", self.logs()))
     }
 
     pub fn log(&self, id: usize) -> String {
