@@ -1,6 +1,7 @@
 //! The state machine of a connection.
 
 mod host;
+mod invalidations;
 mod phase;
 mod running;
 mod submission;
@@ -13,7 +14,6 @@ use std::{
 
 use pontoon_kv::{
     Command,
-    mutants::{Mutant, planted},
     registry::{FOR_SUBSCRIBERS, PUBSUB},
 };
 use pontoon_replica::{Answer, NotExecuted, Outage, Request, Unknown};
@@ -22,6 +22,7 @@ use pontoon_resp::Reply;
 pub use self::{host::Host, phase::End};
 use self::{
     host::{reply_protocol, wording},
+    invalidations::Fetch,
     phase::{Close, Phase},
     running::Running,
     timers::Timers,
@@ -54,6 +55,7 @@ pub struct ConnectionMachine<S> {
     task: Option<Box<Running<S>>>,
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
+    fetch: Option<Box<Fetch>>,
     waker: Waker,
 }
 
@@ -68,6 +70,7 @@ impl<S> ConnectionMachine<S> {
             unsent: None,
             task: None,
             refusal: None,
+            fetch: None,
             waker,
         }
     }
@@ -109,6 +112,7 @@ impl<S> ConnectionMachine<S> {
     /// Accepts the client's next request. Call this only after `advance` has returned true.
     pub fn on_request(&mut self, action: Action<S>, timer: RequestTimer, host: &mut impl Host) {
         assert!(self.is_idle(), "a request came before the machine was ready");
+        self.cancel_fetch(host);
         self.phase.end_last_request();
         // A library that is resubscribing after a reconnect has no caller to report an error to.
         if self.phase.outage().is_some() && timer.command.has(PUBSUB) && timer.command.has(FOR_SUBSCRIBERS) {
@@ -156,6 +160,7 @@ impl<S> ConnectionMachine<S> {
 
     /// Delivers the core's answer to the request with this number.
     pub fn on_answer(&mut self, number: u32, answer: Answer, host: &mut impl Host, now: Instant) {
+        self.finish_fetch(number, host);
         host.tracking().0.on_answer(number, &answer);
         let (outcome, error) = reply::outcome(&answer, wording(host));
         let is_executed = outcome == Outcome::Done;
@@ -381,25 +386,6 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
-    fn deliver_invalidations(&mut self, host: &mut impl Host) {
-        // A task's request isn't in the pipeline. But an attempt to take data has no deadline.
-        let awaits = self.running().is_some_and(|running| running.awaited.is_some());
-        let must_wait = awaits && !(self.phase.is_ending() && self.is_blocked());
-        let has_room = self.pipeline.has_room_for_replies(host.output_bytes());
-        let (tracking, recipient) = host.tracking();
-        if planted(Mutant::InvalidationOvertakes) {
-            let mut first = Pipeline::default();
-            tracking.deliver(&mut first, recipient, &self.waker);
-            return first.encode(host.output());
-        }
-        if has_room && !must_wait {
-            tracking.deliver(&mut self.pipeline, recipient, &self.waker);
-        }
-        if self.is_closing() {
-            tracking.on_closing();
-        }
-    }
-
     fn is_idle(&self) -> bool {
         self.unsent.is_none() && self.task.is_none()
     }
@@ -426,7 +412,9 @@ impl<S> ConnectionMachine<S> {
         let time = running.timer.time(now);
         match running.resume(host.state(), is_closing, &self.waker, now) {
             Progress::Submit(request) => {
-                running.submit(self.pipeline.skip(), request, host, now);
+                let number = self.pipeline.skip();
+                self.begin_fetch(number, running.timer.command, &request, host);
+                running.submit(number, request, host, now);
                 // The task may also wait for a time.
                 self.resume(running, host, now);
             }

@@ -7,7 +7,8 @@
 //!   by the read or reported by the table. A script's keys are only known once it runs, so scripts
 //!   go through the log, and their keys are added in log order.
 //! - An invalidation is sent **after** the replies to all requests that the connection has
-//!   submitted. Otherwise the client could cache a reply whose key is no longer tracked.
+//!   submitted. Otherwise the client could cache a reply whose key is no longer tracked. It may
+//!   only overtake a single request that fetches a job from other keys.
 //!
 //! Spurious invalidations are harmless, so if the changed keys are unknown or too numerous, the
 //! client is told to flush its whole cache. A server that is out of service also closes the
@@ -15,7 +16,12 @@
 
 mod options;
 
-use std::{collections::BTreeMap, mem, sync::Arc, task::Waker};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    sync::Arc,
+    task::Waker,
+};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{
@@ -225,6 +231,42 @@ impl Tracking {
         }
     }
 
+    /// Takes the invalidations that may overtake the reply to a request on `own_keys`.
+    pub(crate) fn take_early(
+        &self,
+        own_keys: &BTreeSet<&Bytes>,
+        is_cacheable: bool,
+        to: Recipient,
+        waker: &Waker,
+    ) -> Pipeline {
+        let mut early = Pipeline::default();
+        let Some(tracker) = &self.tracker else { return early };
+        if tracker.options.redirect.is_some() || to.protocol != Protocol::Resp3 {
+            return early;
+        }
+        for invalidation in tracker.mailbox.take(waker).0 {
+            match invalidation {
+                Invalidation::Keys(keys) => {
+                    let (own, others): (Vec<_>, Vec<_>) =
+                        keys.into_iter().partition(|key| own_keys.contains(key));
+                    if !others.is_empty() {
+                        to.invalidate(Invalidation::Keys(others), &mut early);
+                    }
+                    if !own.is_empty() {
+                        tracker.mailbox.push(Invalidation::Keys(own));
+                    }
+                }
+                Invalidation::All => {
+                    to.invalidate(Invalidation::All, &mut early);
+                    if is_cacheable {
+                        tracker.mailbox.push(Invalidation::All);
+                    }
+                }
+            }
+        }
+        early
+    }
+
     fn empty_mailboxes(&mut self, pipeline: &mut Pipeline, to: Recipient, waker: &Waker) {
         let (mut invalidations, is_target) = self.redirected.take(waker);
         let redirects = self.options().is_some_and(|options| options.redirect.is_some());
@@ -250,17 +292,7 @@ impl Tracking {
             }
         }
         for invalidation in invalidations {
-            let keys = match invalidation {
-                Invalidation::Keys(keys) => Reply::Array(keys.into_iter().map(Reply::Bytes).collect()),
-                Invalidation::All => Reply::Nil,
-            };
-            match to.protocol {
-                Protocol::Resp3 => to.push(vec![bulk("invalidate"), keys], pipeline),
-                Protocol::Resp2 if to.is_subscriber => {
-                    to.push(vec![bulk("message"), bulk(CHANNEL), keys], pipeline)
-                }
-                Protocol::Resp2 => {}
-            }
+            to.invalidate(invalidation, pipeline);
         }
     }
 
@@ -286,6 +318,20 @@ impl Drop for Tracking {
 }
 
 impl Recipient {
+    fn invalidate(self, invalidation: Invalidation, pipeline: &mut Pipeline) {
+        let keys = match invalidation {
+            Invalidation::Keys(keys) => Reply::Array(keys.into_iter().map(Reply::Bytes).collect()),
+            Invalidation::All => Reply::Nil,
+        };
+        match self.protocol {
+            Protocol::Resp3 => self.push(vec![bulk("invalidate"), keys], pipeline),
+            Protocol::Resp2 if self.is_subscriber => {
+                self.push(vec![bulk("message"), bulk(CHANNEL), keys], pipeline)
+            }
+            Protocol::Resp2 => {}
+        }
+    }
+
     fn push(self, parts: Vec<Reply>, pipeline: &mut Pipeline) {
         if !self.is_proxied {
             return pipeline.complete(Reply::Push(parts), Some(self.protocol));

@@ -197,3 +197,39 @@ async fn a_client_has_a_limited_number_of_prefixes() {
     let refusal = "-ERR not executed: a client is limited to 1024 prefixes of up to 1024 bytes\r\n";
     client.ask(&["CLIENT", "TRACKING", "ON", "BCAST", "PREFIX", "x"], refusal).await;
 }
+
+#[tokio::test]
+async fn an_invalidation_precedes_a_later_job() {
+    for (wait, push, first_line) in [
+        ("BLPOP jobs 0", "RPUSH jobs x", "*2"),
+        ("XREAD BLOCK 0 STREAMS s $", "XADD s * f v", "%1"),
+        ("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "XADD s * f v", "%1"),
+    ] {
+        let (_server, mut worker, mut producer) = start("").await;
+        run(&mut worker, "XGROUP CREATE s g 0 MKSTREAM\r\nGET k").await;
+        worker.send(format!("{wait}\r\n")).await;
+        producer.until_blocked(1).await;
+        run(&mut producer, &format!("MULTI\r\nSET k 1\r\n{push}\r\nEXEC")).await;
+        worker.expect(invalidation("k")).await;
+        assert_eq!(worker.line().await, first_line, "{wait}");
+    }
+}
+
+#[tokio::test]
+async fn only_invalidations_of_other_keys_overtake_a_job() {
+    let server = Server::start().await;
+    let mut client = track(&server, "BCAST").await;
+    let (own, other) = (invalidation("jobs"), invalidation("k"));
+    for (requests, keys, expected) in [
+        ("LPOP jobs\r\n", &["jobs", "k"][..], format!("{other}_\r\n{own}")),
+        ("XREAD STREAMS jobs 0\r\n", &["jobs", "k"], format!("{other}_\r\n{own}")),
+        ("XREAD STREAMS jobs 0\r\nGET k\r\n", &["k"], format!("_\r\n_\r\n{other}")),
+        ("GET k\r\nXREAD STREAMS jobs 0\r\n", &["k"], format!("_\r\n_\r\n{other}")),
+    ] {
+        client.send(requests).await;
+        let submitted = server.next_requests(requests.lines().count()).await;
+        server.core.notifier().on_touches(keys.iter().map(|key| Touch::Write((*key).into())).collect());
+        submitted.into_iter().for_each(|(ticket, _)| server.answer(ticket, Reply::Nil));
+        client.expect(expected).await;
+    }
+}
