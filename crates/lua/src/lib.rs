@@ -59,8 +59,8 @@
 //! # Differences from Redis 8.8
 //!
 //! - `os.clock` is derived from the script cost.
-//! - `cjson.new` and `cjson.decode_array_with_array_mt` aren't available, and `cjson` settings last
-//!   only until the script ends.
+//! - `cjson.new` isn't available, and `cjson` settings last only until the script ends.
+//! - With `cjson.decode_array_with_array_mt`, a document's arrays share one writable metatable.
 //! - `server` is an alias for `redis`, as in Valkey.
 //! - An error message quotes at most 1,024 bytes of a name, and only the first 64 bytes of a
 //!   metatable's `__mode` count.

@@ -64,6 +64,15 @@ pub(crate) fn open(frame: &mut Frame<'_>) -> Result<(), Error> {
     protect_globals(frame, globals)
 }
 
+/// Adds the functions of feature level 2 to the globals, which it pops from the stack.
+pub(crate) fn add_level_2(frame: &mut Frame<'_>) -> Result<(), Error> {
+    frame.get_field(-1, "cjson")?;
+    frame.get_read_only(-1)?;
+    set_functions(frame, json::LEVEL_2_FUNCTIONS)?;
+    frame.pop(3);
+    Ok(())
+}
+
 /// Adds `server` as an alias for the `redis` library, as Valkey does.
 fn add_server_alias(frame: &mut Frame<'_>, globals: i32) -> Result<(), Error> {
     frame.get_field(globals, "redis")?;

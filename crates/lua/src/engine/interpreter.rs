@@ -27,6 +27,8 @@ pub struct Interpreter {
     state: *mut lua_State,
     /// Lua's memory with all libraries, before any script is loaded.
     empty: Image,
+    /// Like `empty`, with only the functions of feature level 1.
+    empty_at_level_1: Image,
     scripts: SourceMap<Compiled>,
     libraries: SourceMap<Compiled>,
     compiled_bytes: usize,
@@ -107,12 +109,17 @@ impl Interpreter {
         let run = Box::new(Run::new());
         let opened = CallState::open(&run).expect("the libraries fit the default bounds");
         let state = opened.frame.state;
+        let empty_at_level_1 = opened.save().expect("Lua without a script is small");
+        drop(opened);
+        let mut opened = CallState::restore(&run, state, &empty_at_level_1);
+        opened.add_level_2().expect("the libraries fit the default bounds");
         let empty = opened.save().expect("Lua without a script is small");
         drop(opened);
         let mut interpreter = Interpreter {
             run,
             state,
             empty,
+            empty_at_level_1,
             scripts: SourceMap::new(),
             libraries: SourceMap::new(),
             compiled_bytes: 0,
@@ -194,7 +201,7 @@ impl Interpreter {
 
     /// Returns the memory retained between runs for libraries and compiled scripts, in bytes.
     pub fn kept_bytes(&self) -> usize {
-        self.empty.bytes() + self.compiled_bytes
+        self.empty.bytes() + self.empty_at_level_1.bytes() + self.compiled_bytes
     }
 
     /// Drops all cached scripts and libraries. This never affects the result or cost of a later
@@ -245,7 +252,8 @@ impl Interpreter {
         let compiled = match cache.get(text) {
             Some(compiled) if fits(&compiled.image) => compiled,
             _ => {
-                let mut state = CallState::restore(&self.run, self.state, &self.empty);
+                let empty = if self.run.is_strict() { &self.empty } else { &self.empty_at_level_1 };
+                let mut state = CallState::restore(&self.run, self.state, empty);
                 let functions = load_source(&mut state, kind, text)?;
                 let Some(image) = state.save().filter(fits) else {
                     // No replica can use an image for this call, so they all get here.

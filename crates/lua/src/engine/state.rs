@@ -65,7 +65,7 @@ pub(super) struct CallState<'a> {
 
 impl<'a> CallState<'a> {
     pub(super) fn open(run: &'a Run) -> Result<CallState<'a>, Error> {
-        // All levels start from the same image, whose layout scripts can observe.
+        // Scripts can observe this image's layout, so later levels only add to a copy of it.
         run.begin(Bounds { metering: Metering::Level1, ..Bounds::default() });
         // The allocator grants every request while this is set, so no call here fails.
         run.grants_all.set(true);
@@ -86,6 +86,15 @@ impl<'a> CallState<'a> {
         frame.collect_garbage();
         run.set_counters((START_COST, run.held()));
         Ok(CallState { frame, rewrites: lua_rewrites() })
+    }
+
+    /// Adds the library functions of level 2 to a state that has no script yet.
+    pub(super) fn add_level_2(&mut self) -> Result<(), Error> {
+        self.frame.push_registry(GLOBALS)?;
+        libraries::add_level_2(&mut self.frame)?;
+        self.frame.collect_garbage();
+        self.frame.run.set_counters((START_COST, self.frame.run.held()));
+        Ok(())
     }
 
     /// Restores Lua to the moment when an image was saved.

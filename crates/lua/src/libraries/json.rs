@@ -22,6 +22,13 @@ pub(super) const FUNCTIONS: &Functions = &[
     ("encode_sparse_array", encode_sparse_array),
 ];
 
+/// The functions that feature level 2 adds.
+pub(super) const LEVEL_2_FUNCTIONS: &Functions =
+    &[("decode_array_with_array_mt", decode_array_with_array_mt)];
+
+/// The metatable field that makes `encode` write a table as an array, even if it's empty.
+const ARRAY_MARK: &str = "__is_cjson_array";
+
 const VALUE_COST: usize = 15;
 
 /// Settings of `cjson` that the script can change. In Redis, such a change also affects later
@@ -37,6 +44,7 @@ pub(crate) struct Settings {
     sparse_safe: i32,
     decode_invalid_numbers: bool,
     decode_depth_max: i32,
+    decode_marks_arrays: bool,
 }
 
 /// How `encode` treats infinity and NaN.
@@ -59,6 +67,7 @@ impl Default for Settings {
             sparse_safe: 10,
             decode_invalid_numbers: true,
             decode_depth_max: 1000,
+            decode_marks_arrays: false,
         }
     }
 }
@@ -153,6 +162,12 @@ fn encode_number_precision(frame: &mut Frame<'_>) -> Returned {
 fn encode_keep_buffer(frame: &mut Frame<'_>) -> Returned {
     at_most(frame, 1)?;
     set_boolean(frame, 1, |settings| &mut settings.encode_keeps_buffer)?;
+    Ok(1)
+}
+
+fn decode_array_with_array_mt(frame: &mut Frame<'_>) -> Returned {
+    at_most(frame, 1)?;
+    set_boolean(frame, 1, |settings| &mut settings.decode_marks_arrays)?;
     Ok(1)
 }
 

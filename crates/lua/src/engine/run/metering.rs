@@ -22,7 +22,8 @@ const QUOTED_BYTES_MAX: usize = 1024;
 const FRACTION_COST: usize = 30;
 
 impl Run {
-    fn is_strict(&self) -> bool {
+    /// Whether the run has feature level 2 or later.
+    pub(crate) fn is_strict(&self) -> bool {
         self.bounds.get().metering != Metering::Level1
     }
 

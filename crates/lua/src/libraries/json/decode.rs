@@ -1,6 +1,6 @@
 //! `cjson.decode`
 
-use super::{Settings, VALUE_COST};
+use super::{ARRAY_MARK, Settings, VALUE_COST};
 use crate::{
     engine::{Error, Frame, Returned, output::Output},
     number::parse,
@@ -54,6 +54,7 @@ pub(super) fn decode(frame: &mut Frame<'_>) -> Returned {
     }
     let string = Output::new(frame.run);
     let mut reader = Reader { text, position: 0, token_position: 0, string, settings: frame.run.json.get() };
+    let metatable = reader.settings.decode_marks_arrays.then(|| push_array_metatable(frame)).transpose()?;
     let mut levels = Vec::new();
     let mut token = reader.next()?;
     loop {
@@ -64,6 +65,10 @@ pub(super) fn decode(frame: &mut Frame<'_>) -> Returned {
                 let is_object = matches!(token, Token::ObjectStart);
                 reader.descend(frame, levels.len() + 1)?;
                 frame.push_table(0, 0)?;
+                if !is_object && let Some(metatable) = metatable {
+                    frame.push_copy(metatable)?;
+                    frame.set_metatable(-2)?;
+                }
                 token = reader.next()?;
                 match (is_object, &token) {
                     (true, Token::ObjectEnd) | (false, Token::ArrayEnd) => {}
@@ -119,6 +124,15 @@ pub(super) fn decode(frame: &mut Frame<'_>) -> Returned {
             levels.pop();
         };
     }
+}
+
+/// Pushes the metatable for the arrays of a document, and returns its position.
+fn push_array_metatable(frame: &mut Frame<'_>) -> Result<i32, Error> {
+    frame.run.surcharge(VALUE_COST)?;
+    frame.push_table(0, 1)?;
+    frame.push_boolean(true)?;
+    frame.set_field(-2, ARRAY_MARK)?;
+    Ok(frame.top())
 }
 
 impl<'a> Reader<'a> {

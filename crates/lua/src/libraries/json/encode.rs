@@ -1,6 +1,6 @@
 //! `cjson.encode`
 
-use super::{InvalidNumbers, Settings, VALUE_COST};
+use super::{ARRAY_MARK, InvalidNumbers, Settings, VALUE_COST};
 use crate::{
     engine::{Error, Frame, Kind, Returned, output::Output},
     number::{general, to_i32},
@@ -49,7 +49,11 @@ fn open(
     if depth > settings.encode_depth_max as usize || !frame.reserve(3) {
         return Err(format!("Cannot serialise, excessive nesting ({depth})").into());
     }
-    if let Some(last @ 1..) = array_length(frame, settings)? {
+    let length = match is_marked_as_array(frame)? {
+        true => Some(i32::try_from(frame.length(-1)).unwrap_or(i32::MAX)),
+        false => array_length(frame, settings)?.filter(|length| *length > 0),
+    };
+    if let Some(last) = length {
         json.push(b'[')?;
         levels.push(Level::Array { next: 1, last });
     } else {
@@ -58,6 +62,17 @@ fn open(
         levels.push(Level::Object { is_first: true });
     }
     Ok(())
+}
+
+/// Whether the table on top of the stack has the [`ARRAY_MARK`], which level 1 ignores.
+fn is_marked_as_array(frame: &mut Frame<'_>) -> Result<bool, Error> {
+    if !frame.run.is_strict() || !frame.get_metatable(-1)? {
+        return Ok(false);
+    }
+    frame.get_field(-1, ARRAY_MARK)?;
+    let is_marked = frame.is_true(-1);
+    frame.pop(2);
+    Ok(is_marked)
 }
 
 /// Pushes the next value of the innermost table, and closes tables that have ended. Returns false
