@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc};
-use pontoon_kv::{CommandError, Limits, Reply, rdb, verify};
+use pontoon_kv::{CommandError, FeatureLevel, Limits, Reply, rdb, verify};
 
 use crate::common::*;
 
@@ -319,4 +319,26 @@ fn a_stream_whose_last_id_was_lowered_can_be_restored() {
     let mut payload = b"\x13\0\0\x01\0\0\0\x05\0\x01\0\x0a\0".to_vec();
     payload.extend(Crc::<u64>::new(&CRC_64_REDIS).checksum(&payload).to_le_bytes());
     assert_eq!(Group::new().execute(restore("copy", &payload)), Reply::Ok);
+}
+
+#[test]
+fn the_version_gives_a_type_its_meaning_from_level_2_on() {
+    const COMPACT: &[u8] = b"\x1f\x01\x01\x01f\x01v";
+    const EXPIRING: &[u8] = b"\x18\0\0\0\0\0\0\0\0\x01\x00\x01f\x01v";
+    let bad = || Reply::Error("ERR Bad data format".into());
+    let newer = "ERR Bad data format: Pontoon doesn't know Valkey's RDB version 81, so copy the data with \
+        `pontoon import --scan`";
+    for (value, version, replies) in [
+        (COMPACT, 15, [bad(), Reply::Ok]),
+        (COMPACT, 14, [bad(), bad()]),
+        (COMPACT, 81, [bad(), Reply::Error(newer.into())]),
+        (EXPIRING, 80, [Reply::Ok, bad()]),
+    ] {
+        let mut payload = value.to_vec();
+        rdb::seal(&mut payload, rdb::Version(version));
+        let at_level = |level| Group::at_level(FeatureLevel(level)).execute(restore("k", &payload));
+        assert_eq!([1, 2].map(at_level), replies, "version {version}");
+    }
+    let reply = Group::new().execute(restore("k", &[COMPACT, &[15, 0], &[0; 8]].concat()));
+    assert_eq!(reply, Reply::Error("ERR DUMP payload version or checksum are wrong".into()));
 }

@@ -256,7 +256,7 @@ fn is_readable(payload: &Bytes) -> bool {
     rdb::unseal(payload).is_some_and(|(mut input, version)| {
         let read = input.byte().and_then(|value_type| {
             rdb::read_value(&mut input, value_type, version, &mut |_, part| match part {
-                rdb::Part::Foreign(_) => Err(Malformed::Type(value_type)),
+                rdb::Part::Foreign(_) => Err(Malformed::Type(value_type, version)),
                 _ => Ok(()),
             })
         });

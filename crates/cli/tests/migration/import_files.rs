@@ -117,10 +117,10 @@ fn old_and_rare_records_are_imported() {
     write(&cluster, "old", &old.concat());
     write(&cluster, "candidate", &file("REDIS0012", &candidate));
     write(&cluster, "valkey", &valkey.concat());
-    write(&cluster, "future", &file("REDIS0015", &[key(0, "", &string("empty key"))]));
+    write(&cluster, "future", &file("REDIS0016", &[key(0, "", &string("empty key"))]));
     pontoon(&cluster, &["import", "old", "candidate", "valkey", "future"]).expect(
         0,
-        &["key \"empty\": the collection is empty", "key \"stream\": the stream's length", "version 15"],
+        &["key \"empty\": the collection is empty", "key \"stream\": the stream's length", "version 16"],
     );
     expect(
         &cluster,
@@ -420,13 +420,15 @@ fn an_import_resumes_after_a_kill_in_the_middle_of_a_large_key() {
     let mut cluster = Cluster::start(3, &["--request-timeout", "30s"]);
     let text: Vec<u8> = (0..3_000_000).map(|at| (at % 251) as u8).collect();
     let records = [
+        [vec![242, 0], counted(ELEMENTS, |number| string(format!("f{number}")))].concat(),
         expiry(LATER),
         field("mvcc-tstamp", "1"),
         key(1, "list", &counted(ELEMENTS, |number| string(number.to_string()))),
-        key(4, "hash", &counted(ELEMENTS, |number| [string(format!("f{number}")), string("v")].concat())),
+        // This compact hash needs the template, which a resumed import has already passed.
+        key(32, "hash", &[vec![0], string("v").repeat(ELEMENTS)].concat()),
         key(0, "text", &string(&text)),
     ];
-    write(&cluster, "dump.rdb", &file("REDIS0012", &records));
+    write(&cluster, "dump.rdb", &file("REDIS0015", &records));
     // Each of these importers can send only so many bytes, and then waits until it's killed.
     for (bytes_max, key) in [(400_000, "list"), (900_000, "hash"), (2_500_000, "text")] {
         let leader = cluster.await_leader();

@@ -1,4 +1,4 @@
-//! Parser for RDB files from Redis 2 to 8.8 and Valkey, and for `DUMP` payloads. It is shared by
+//! Parser for RDB files from Redis 2 to 8.10 and Valkey, and for `DUMP` payloads. It is shared by
 //! `RESTORE` and `pontoon import`. See "Formats of Redis" in `docs/formats.md`.
 //!
 //! The parser streams bytes from an [`Input`] and emits each value in [`Part`]s, so it holds only
@@ -9,7 +9,10 @@ mod input;
 mod modules;
 mod packed;
 mod streams;
+mod templates;
 mod values;
+
+use std::fmt;
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Table};
@@ -25,6 +28,7 @@ pub use self::{
     input::Input,
     modules::{ModuleData, json_payload},
     streams::StreamPart,
+    templates::{Template, is_compact_hash},
     values::{Part, read_value},
 };
 
@@ -39,18 +43,30 @@ const FOOTER_BYTES: usize = 10;
 pub struct Version(pub u16);
 
 impl Version {
-    /// The RDB version of Valkey 9, starting with which type 22 has a different layout than in
-    /// Redis.
+    /// The RDB version of Valkey 9, starting with which the types from 22 on have different
+    /// meanings than in Redis.
     pub const VALKEY_9: Version = Version(80);
-    const REDIS_8_8: Version = Version(14);
+    pub(crate) const REDIS_8_8: Version = Version(14);
+    /// The RDB version of Redis 8.10, which introduced compact hashes.
+    pub const REDIS_8_10: Version = Version(15);
 
     /// Whether the parser knows all types of this version. Later versions mostly use the same ones.
     pub fn is_known(self) -> bool {
-        (1..=Version::REDIS_8_8.0).contains(&self.0) || self == Version::VALKEY_9
+        (1..=Version::REDIS_8_10.0).contains(&self.0) || self == Version::VALKEY_9
+    }
+
+    fn has_templates(self) -> bool {
+        self.0 >= Version::REDIS_8_10.0 && !self.is_of_valkey()
     }
 
     fn is_of_valkey(self) -> bool {
         self.0 >= Version::VALKEY_9.0
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}RDB version {}", if self.is_of_valkey() { "Valkey's " } else { "" }, self.0)
     }
 }
 
@@ -61,8 +77,8 @@ pub enum Malformed {
     #[error("{0}")]
     Bytes(&'static str),
     /// An unknown record type. Its length is unknown too, so nothing after it can be read.
-    #[error("the type {0} is unknown")]
-    Type(u8),
+    #[error("the type {0} is unknown in {1}")]
+    Type(u8, Version),
     /// A function library in the format of the Redis 7.0 release candidates.
     #[error("a library uses the unsupported format of the Redis 7.0 release candidates")]
     CandidateLibrary,
@@ -83,6 +99,16 @@ pub fn unseal(payload: &Bytes) -> Option<(Bytes, Version)> {
     let version = Version(u16::from_le_bytes([payload[end], payload[end + 1]]));
     let is_valid = payload[end + 2..] == CRC64.checksum(&payload[..end + 2]).to_le_bytes();
     is_valid.then(|| (payload.slice(..end), version))
+}
+
+/// Like [`unseal`], but also accepts the checksum 0, with which Redis replicates compact hashes.
+pub fn unseal_replicated(payload: &Bytes) -> Option<(Bytes, Version)> {
+    match payload.strip_suffix(&[0; 8]) {
+        Some([value @ .., low, high]) => {
+            Some((payload.slice(..value.len()), Version(u16::from_le_bytes([*low, *high]))))
+        }
+        _ => unseal(payload),
+    }
 }
 
 /// The hash that orders the members of a large set, and the fields of a large hash. Adding them in

@@ -31,7 +31,7 @@ use super::{
     Filter,
     commands::{CommandReader, Translator, Words, payload_of},
     files::Shard,
-    input::{Fault, FileInput},
+    input::{Fault, FileInput, Templates},
     slots, values,
     writer::{OnFailure, shown},
 };
@@ -42,21 +42,8 @@ use crate::reader::quoted;
 const REMEMBERED_KEYS_MAX: usize = 3 << 20;
 
 /// Auxiliary RDB fields that describe the file or server and carry no application data.
-const NOTES: [&str; 13] = [
-    "redis-ver",
-    "valkey-ver",
-    "redis-bits",
-    "ctime",
-    "used-mem",
-    "repl-id",
-    "repl-offset",
-    "repl-stream-db",
-    "repl-masters",
-    "aof-preamble",
-    "aof-base",
-    "slot-info",
-    "mvcc-tstamp",
-];
+const NOTES: &str = "redis-ver valkey-ver redis-bits ctime used-mem repl-id repl-offset repl-stream-db \
+    repl-masters aof-preamble aof-base slot-info mvcc-tstamp cluster-asm-task";
 /// Maximum number of distinct unknown fields to warn about.
 const NAMED_FIELDS_MAX: usize = 100;
 
@@ -70,6 +57,8 @@ pub(crate) struct Section {
     pub(crate) version: Option<Version>,
     /// The commands that create a snapshot's search indexes and their aliases.
     pub(crate) indexes: Vec<Words>,
+    /// A resumed import starts after the records that define these.
+    pub(crate) templates: Templates,
 }
 
 /// The input files after successful validation.
@@ -177,10 +166,18 @@ impl Checker<'_> {
         match start[..] {
             [0x1f, 0x8b, ..] => return unfit("the file is compressed: unpack it with gunzip"),
             [0x28, 0xb5, 0x2f, 0xfd] => return unfit("the file is compressed: unpack it with unzstd"),
+            [b'V', b'C', b'S', _] => {
+                return unfit(
+                    "Valkey has compressed the file: save it with `rdbcompression no`, or use --scan",
+                );
+            }
             // An empty file is only valid as part of a multi-part AOF.
             [] if path.extension().is_none_or(|extension| extension != "aof") => return Err(Fault::CutOff),
             [] | [b'*' | b'#', ..] => {}
-            _ if b"REDI".starts_with(&start) || b"VALK".starts_with(&start) => self.snapshot(input)?,
+            _ if b"REDI".starts_with(&start) || b"VALK".starts_with(&start) => {
+                let version = rdb::read_header(input)?;
+                self.snapshot(input, version).map_err(|fault| fault.in_version(version))?;
+            }
             _ => {
                 return unfit(
                     "this is neither an RDB file nor an append-only file: use the dump.rdb written by \
@@ -195,13 +192,9 @@ impl Checker<'_> {
         Ok(())
     }
 
-    fn snapshot(&mut self, input: &mut FileInput) -> Result<(), Fault> {
-        let version = rdb::read_header(input)?;
+    fn snapshot(&mut self, input: &mut FileInput, version: Version) -> Result<(), Fault> {
         if !version.is_known() {
-            self.warn(format_args!(
-                "unknown RDB version {}; continuing, because most files use no new types",
-                version.0
-            ));
+            self.warn(format_args!("{version} is unknown; continuing, because most files use no new types"));
         }
         let (start, mut snapshot) = (input.offset, Snapshot::default());
         loop {
@@ -212,6 +205,7 @@ impl Checker<'_> {
                     self.key(input, key, value_type, version)?
                 }
                 Record::Expiry(_) => {}
+                Record::Template(id, fields) => input.define(id, fields)?,
                 Record::Database(number) => self.place.database = number,
                 Record::Library(text) => {
                     self.checked.libraries += 1;
@@ -228,7 +222,7 @@ impl Checker<'_> {
                     if checksum.is_some_and(|checksum| checksum != actual) {
                         return Err(rdb::Malformed::Bytes("the file's checksum doesn't match").into());
                     }
-                    self.add_section(start..self.place.offset, Some(version), snapshot.indexes);
+                    self.add_section(input, start..self.place.offset, Some(version), snapshot.indexes);
                     return if snapshot.is_preamble { Ok(()) } else { self.trailer(input) };
                 }
             }
@@ -261,7 +255,7 @@ impl Checker<'_> {
                     );
                 }
             }
-            _ if NOTES.iter().any(|note| note.as_bytes() == name) => {}
+            _ if NOTES.split(' ').any(|note| note.as_bytes() == name) => {}
             _ if self.fields.len() >= NAMED_FIELDS_MAX || !self.fields.insert(name.to_vec()) => {}
             b"lua" => self.lose("cached scripts are skipped: clients must reload them"),
             _ => self.lose(format_args!("the auxiliary field {} is unknown and is skipped", quoted(name))),
@@ -374,7 +368,7 @@ impl Checker<'_> {
             return Err(Fault::Unfit(reason.into()));
         }
         self.checksum(input, start..input.len)?;
-        self.add_section(start..input.len, None, Vec::new());
+        self.add_section(input, start..input.len, None, Vec::new());
         Ok(())
     }
 
@@ -442,8 +436,15 @@ impl Checker<'_> {
         Ok(checksum)
     }
 
-    fn add_section(&mut self, range: Range<u64>, version: Option<Version>, indexes: Vec<Words>) {
-        self.checked.sections.push(Section { path: self.place.path.clone(), range, version, indexes });
+    fn add_section(
+        &mut self,
+        input: &FileInput,
+        range: Range<u64>,
+        version: Option<Version>,
+        indexes: Vec<Words>,
+    ) {
+        let (path, templates) = (self.place.path.clone(), input.templates.clone());
+        self.checked.sections.push(Section { path, range, version, indexes, templates });
     }
 
     fn warn(&self, text: impl fmt::Display) {

@@ -238,7 +238,7 @@ impl Translator<'_> {
         let expiry_ms = Some(unsigned(ttl)?).filter(|ttl| *ttl > 0).map(|ttl| ttl.saturating_add(base_ms));
         let (database, name) = (self.database, name.clone());
         let key = Key { database, name, value_type, version, expiry_ms, replaces: true };
-        values::operations(&mut input, &key, emit).map_err(|fault| match fault {
+        values::operations(&mut input, &key, emit).map_err(|fault| match fault.in_version(version) {
             Fault::Unfit(reason) => unfit(words, &reason),
             fault => fault,
         })

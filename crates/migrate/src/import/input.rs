@@ -1,13 +1,19 @@
 //! Buffered, seekable input for the RDB parser.
 
-use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+use std::{collections::HashMap, fs::File, io, os::unix::fs::FileExt, path::Path};
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_kv::rdb::{Input, Malformed};
+use pontoon_kv::rdb::{Input, Malformed, Template, Version};
 
 /// Number of bytes that are read at once.
 pub(crate) const BUFFER_BYTES: u64 = 256 << 10;
+
+/// The advice for data from a newer version or another product.
+const USE_SCAN: &str = "import the server with --scan, and exclude keys of unsupported types with --skip";
+
+/// The templates of a snapshot's compact hashes, by id.
+pub(crate) type Templates = HashMap<u64, Template>;
 
 /// The reason why reading has ended early.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +42,18 @@ impl From<Failure> for Fault {
 }
 
 impl Fault {
+    /// Blames a parse error on the data's version if that is unknown, because a new encoding is
+    /// indistinguishable from corruption.
+    pub(crate) fn in_version(self, version: Version) -> Fault {
+        let problem = match self {
+            _ if version.is_known() => return self,
+            Fault::Malformed(Malformed::Bytes(_)) => "the data can't be read",
+            Fault::CutOff => "the data is truncated or can't be read",
+            _ => return self,
+        };
+        Fault::Unfit(format!("{problem}, and Pontoon doesn't know {version}: {USE_SCAN}"))
+    }
+
     /// Converts the fault to a failure, prefixing data errors with their location.
     pub(crate) fn at(self, place: impl std::fmt::Display) -> Failure {
         match self {
@@ -48,7 +66,7 @@ impl Fault {
 fn advice(malformed: &Malformed) -> &'static str {
     match malformed {
         Malformed::Bytes(_) => "the data is corrupt, so have Redis save it again",
-        Malformed::Type(_) => "the data is corrupt or from another product, so import the server with --scan",
+        Malformed::Type(..) => USE_SCAN,
         Malformed::CandidateLibrary => "load the file with Redis 7.0, and save it again",
         Malformed::CandidateModuleValue => {
             "Pontoon has no modules, so delete the key in the source, or use --scan with --skip"
@@ -63,6 +81,7 @@ pub(crate) struct FileInput {
     pub(crate) len: u64,
     /// Offset of the next byte. It may be set to any offset up to the length.
     pub(crate) offset: u64,
+    pub(crate) templates: Templates,
     buffer: Bytes,
     buffer_offset: u64,
 }
@@ -78,7 +97,22 @@ impl FileInput {
     }
 
     pub(crate) fn of_bytes(bytes: Bytes) -> FileInput {
-        FileInput { file: None, len: bytes.len() as u64, offset: 0, buffer: bytes, buffer_offset: 0 }
+        FileInput {
+            file: None,
+            len: bytes.len() as u64,
+            offset: 0,
+            templates: Templates::new(),
+            buffer: bytes,
+            buffer_offset: 0,
+        }
+    }
+
+    /// Adds a template. Its id must be new, because the loader knows only the final templates.
+    pub(crate) fn define(&mut self, id: u64, template: Template) -> Result<(), Malformed> {
+        match self.templates.insert(id, template) {
+            Some(_) => Err(Malformed::Bytes("two templates have the same id")),
+            None => Ok(()),
+        }
     }
 
     /// Returns the next bytes before the offset `end`: as many as the buffer holds.
@@ -107,6 +141,10 @@ impl Input for FileInput {
     fn take(&mut self, len: u64) -> Result<Bytes, Fault> {
         let start = self.advance(len)?;
         Ok(self.buffer.slice(start..start + len as usize))
+    }
+
+    fn template(&self, id: u64) -> Option<Template> {
+        self.templates.get(&id).cloned()
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], Fault> {

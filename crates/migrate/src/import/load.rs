@@ -56,6 +56,7 @@ pub(crate) fn run(
             let input = FileInput::open(&section.path).map_err(Fault::from);
             let loaded = input.and_then(|mut input| {
                 input.offset = loader.writer.position().offset;
+                input.templates.clone_from(&section.templates);
                 match section.version {
                     Some(version) => loader.snapshot(&mut input, section, version),
                     None => loader.commands(&mut input, section.range.end),
@@ -118,7 +119,7 @@ impl Loader<'_, '_> {
                         self.writer.push(Operation::new(0, words.clone()))?;
                     }
                 }
-                Record::Aux(..) | Record::ModuleData(_) | Record::End { .. } => {}
+                Record::Aux(..) | Record::Template(..) | Record::ModuleData(_) | Record::End { .. } => {}
             }
             // Don't checkpoint between an expiry time and its key, or a resumed import would lose
             // it.

@@ -122,7 +122,7 @@ pub(crate) fn entry_bytes(fields: &[Bytes]) -> u64 {
 /// Returns the bytes of the value in a payload of `DUMP`, its type, and its version.
 pub(crate) fn open_payload(payload: &Bytes) -> Result<(FileInput, u8, Version), Fault> {
     let (bytes, version) =
-        rdb::unseal(payload).ok_or(Malformed::Bytes("a payload has an invalid checksum"))?;
+        rdb::unseal_replicated(payload).ok_or(Malformed::Bytes("a payload has an invalid checksum"))?;
     let mut input = FileInput::of_bytes(bytes);
     let value_type = input.byte()?;
     Ok((input, value_type, version))
@@ -161,9 +161,10 @@ pub(crate) fn operations(input: &mut FileInput, key: &Key, emit: Emit) -> Result
         // Redis drops an empty collection, too.
         Ok(()) if measure.weight == 0 => input.take(len).map(drop),
         Ok(()) => {
-            let mut payload = Vec::with_capacity(len as usize + 16);
-            payload.push(key.value_type);
-            payload.extend_from_slice(&input.take(len)?);
+            let mut payload = match rdb::is_compact_hash(key.value_type, key.version) {
+                true => plain_hash(input, key, measure.weight)?,
+                false => [&[key.value_type], &input.take(len)?[..]].concat(),
+            };
             rdb::seal(&mut payload, key.version);
             let expiry = key.expiry_ms.map_or("0".into(), time);
             let mut words = vec!["RESTORE".into(), key.name.clone(), expiry, payload.into()];
@@ -173,6 +174,26 @@ pub(crate) fn operations(input: &mut FileInput, key: &Key, emit: Emit) -> Result
             Ok(emit(Operation { database: key.database, words, weight })?)
         }
     }
+}
+
+/// Reads a small compact hash, and encodes it as an ordinary one, which needs no template.
+fn plain_hash(input: &mut FileInput, key: &Key, fields: u64) -> Result<Vec<u8>, Fault> {
+    const HASH: u8 = 4;
+    let put_length = |out: &mut Vec<u8>, len: u32| match len {
+        0..0x40 => out.push(len as u8),
+        _ => out.extend([0x80].into_iter().chain(len.to_be_bytes())),
+    };
+    let mut out = vec![HASH];
+    put_length(&mut out, fields as u32);
+    rdb::read_value(input, key.value_type, key.version, &mut |_, part| {
+        let Part::Field(field, value, None) = part else { unreachable!("a compact hash has plain fields") };
+        for text in [field, value] {
+            put_length(&mut out, text.len() as u32);
+            out.extend_from_slice(&text);
+        }
+        Ok(())
+    })?;
+    Ok(out)
 }
 
 /// Formats an expiry time, avoiding 0, which commands either reject or treat as no expiry.

@@ -110,7 +110,10 @@ pub fn command(data: &[u8]) -> Tally {
 pub fn redis_value(data: &[u8]) {
     let run = &mut Run::new(Shape::draw(0, Target::Fuzzer));
     let mut payload = data.to_vec();
-    rdb::seal(&mut payload, if data.len().is_multiple_of(2) { Version(10) } else { Version::VALKEY_9 });
+    rdb::seal(
+        &mut payload,
+        if data.len().is_multiple_of(2) { Version::REDIS_8_10 } else { Version::VALKEY_9 },
+    );
     let is_restored = execute(run, &[b"RESTORE", b"k", b"0", &payload]) == Reply::Ok;
     // All fields of a hash may have expired.
     if is_restored && execute(run, &[b"EXISTS", b"k"]) == Reply::Integer(1) {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{BAD_FORMAT, BAD_PAYLOAD, streams::StreamRestorer};
 use crate::{
-    Call, Failure,
+    Call, CommandError, Failure, FeatureLevel,
     data::collection::{Collection, Document, HashBuilder, Kind, ListBuilder, SortedSet, TableBuilder},
     redis::rdb::{self, Input, Malformed, Part, Version},
 };
@@ -30,6 +30,21 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
 
     pub(super) fn restore(mut self) -> Result<Restored, Failure> {
         let (value_type, version) = (self.byte()?, self.version);
+        if self.call.level() < FeatureLevel::SEARCH {
+            // At level 1, only type 22 depends on the version.
+            return self.read(value_type, if value_type == 22 { version } else { Version::REDIS_8_8 });
+        }
+        match self.read(value_type, version) {
+            Err(Failure::Command(error)) if error == BAD_FORMAT && !version.is_known() => {
+                let advice = "copy the data with `pontoon import --scan`";
+                Err(CommandError::from(format!("{error}: Pontoon doesn't know {version}, so {advice}"))
+                    .into())
+            }
+            result => result,
+        }
+    }
+
+    fn read(mut self, value_type: u8, version: Version) -> Result<Restored, Failure> {
         let (mut whole, mut sorted_set, clock) = (None, None::<Vec<_>>, self.call.clock());
         let (mut list, mut set) = (None::<ListBuilder>, None::<TableBuilder>);
         let (mut hash, mut stream) = (None::<HashBuilder>, None::<StreamRestorer>);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Input, Malformed, ModuleData, Version};
+use super::{Input, Malformed, ModuleData, Template, Version, templates};
 
 /// Precedes the text of a library, in a file and in the payload of `FUNCTION DUMP`.
 pub(crate) const LIBRARY: u8 = 245;
@@ -32,6 +32,8 @@ pub enum Record {
     Aux(Bytes, Bytes),
     /// A module's data that belongs to no key.
     ModuleData(ModuleData),
+    /// A template and its id. The input must [provide](Input::template) it for later keys.
+    Template(u64, Template),
     /// The end of the file.
     End {
         /// The [checksum](super::CRC64) of all preceding bytes, or `None` if the file has none.
@@ -59,6 +61,9 @@ pub fn read_header<I: Input>(input: &mut I) -> Result<Version, I::Error> {
 pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, I::Error> {
     loop {
         match input.byte()? {
+            242 if version.has_templates() => {
+                return Ok(Record::Template(input.length()?, templates::read(input)?));
+            }
             // The number of a key slot, and its sizes.
             244 => (0..3).try_for_each(|_| input.length().map(drop))?,
             LIBRARY => return input.string().map(Record::Library),
@@ -77,7 +82,7 @@ pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, 
                 return Ok(Record::End { checksum: (checksum != 0).then_some(checksum) });
             }
             // No key follows these.
-            opcode @ 100.. => return Err(Malformed::Type(opcode).into()),
+            opcode @ 100.. => return Err(Malformed::Type(opcode, version).into()),
             value_type => return Ok(Record::Key { key: input.string()?, value_type }),
         }
     }

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes};
 
-use super::Malformed;
+use super::{Malformed, Template};
 
 /// Longest output of LZF for one byte of input: a reference of 3 bytes stands for up to 264.
 const LZF_RATIO_MAX: u64 = 88;
@@ -39,6 +39,11 @@ pub trait Input {
     /// Called before the parser allocates this many bytes internally. Return an error to abort.
     fn on_allocate(&mut self, _bytes: u64) -> Result<(), Self::Error> {
         Ok(())
+    }
+
+    /// Returns the template that an earlier [record](super::Record::Template) has defined.
+    fn template(&self, _id: u64) -> Option<Template> {
+        None
     }
 
     /// Reads one byte.

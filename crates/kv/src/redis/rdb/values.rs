@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{
     Input, Malformed, StreamPart, Version, modules,
     packed::{CORRUPT, Packing},
-    streams,
+    streams, templates,
 };
 use crate::redis::numbers::{parse_double, parse_unsigned};
 
@@ -69,6 +69,7 @@ pub fn read_value<I: Input>(
         }),
         20 => read_packed(input, Packing::Listpack, member, visit),
         22 if version.is_of_valkey() => each(input, &valkey_field),
+        23.. if version.is_of_valkey() => Err(Malformed::Type(value_type, version).into()),
         // 22 and 23 are the forms of 24 and 25 in the release candidates of Redis 7.4.
         22 => each(input, &|input| redis_field(input, 1)),
         23 => read_packed(input, Packing::Listpack, expiring_field, visit),
@@ -81,7 +82,10 @@ pub fn read_value<I: Input>(
         _ if streams::TYPES.contains(&value_type) => {
             streams::read(input, value_type, &mut |input, part| visit(input, Part::Stream(part)))
         }
-        _ => Err(Malformed::Type(value_type).into()),
+        _ if templates::is_compact_hash(value_type, version) => {
+            templates::read_hash(input, value_type, visit)
+        }
+        _ => Err(Malformed::Type(value_type, version).into()),
     }
 }
 
