@@ -130,12 +130,13 @@ fn a_dump_that_fits_into_a_request_is_restored() {
 }
 
 #[test]
-fn a_snapshot_request_gets_an_error_that_suggests_export() {
+fn an_unsupported_command_names_its_alternative() {
     let cluster = Cluster::start(1, &[]);
     let proxy = Proxy::start(&cluster, &[]);
     for client in [&mut cluster.connect(cluster.await_leader()), &mut proxy.connect()] {
+        assert!(client.error_of("HIMPORT PREPARE user name").contains("with HSET"));
         // `redis-cli --functions-rdb` gives up after the last one.
-        for request in ["SYNC", "psync ? -1", "REPLCONF rdb-filter-only functions"] {
+        for request in ["SYNC", "BACKUP START", "psync ? -1", "REPLCONF rdb-filter-only functions"] {
             let error = client.error_of(request);
             assert!(
                 error.starts_with("ERR unknown command") && error.contains("`pontoon export`"),

@@ -15,7 +15,7 @@ const COMPARISONS: [(&str, usize); 11] = [
     ("connection", 6),
     ("migrate", 50),
     ("proxy", 26),
-    ("server", 20),
+    ("server", 21),
     // In these crates, the word means something else, such as an option, an event or a type.
     ("archive", 1),
     ("cli", 4),

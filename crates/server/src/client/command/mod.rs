@@ -63,6 +63,8 @@ pub(crate) enum Reject {
         "ERR unknown command '{0}': for an RDB file, run `pontoon export`; for a backup, `pontoon backup`"
     )]
     NoSnapshot(String),
+    #[error("ERR unknown command '{0}': write hashes with HSET, after DEL to replace an existing one")]
+    NoTemplates(String),
     #[error(
         "ERR unknown command '{0}': Pontoon doesn't support this search command; query with FT.SEARCH or \
          FT.AGGREGATE"

@@ -18,10 +18,9 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     ServerCommand::new(WAITAOF, Handler::Reply(waitaof)),
 ];
 
-/// Whether this is one of the commands that Redis replicas and `redis-cli --rdb` use to fetch an
-/// RDB.
+/// Whether replicas, `redis-cli --rdb` or backup tools use this command to get an RDB file.
 pub(super) fn asks_for_snapshot(name: &[u8]) -> bool {
-    ["sync", "psync", "replconf"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
+    ["sync", "psync", "replconf", "backup"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
 fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {

@@ -148,6 +148,9 @@ fn unknown_command(words: &[Bytes]) -> Reject {
     if replication::asks_for_snapshot(&words[0]) {
         return Reject::NoSnapshot(shown(&words[0], SHOWN_BYTES_MAX));
     }
+    if words[0].eq_ignore_ascii_case(b"himport") {
+        return Reject::NoTemplates(shown(&words[0], SHOWN_BYTES_MAX));
+    }
     if words[0].get(..3).is_some_and(|family| family.eq_ignore_ascii_case(b"ft.")) {
         return Reject::UnsupportedSearch(shown(&words[0], SHOWN_BYTES_MAX));
     }
