@@ -16,7 +16,7 @@ const READS: &str = "bitcount bitfield_ro bitpos dbsize digest dump eval_ro eval
     xrevrange zcard zcount zdiff zinter zintercard zlexcount zmscore zrandmember zrange zrangebylex \
     zrangebyscore zrank zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan zscore zunion \
     json.arrindex json.arrlen json.debug json.get json.mget json.objkeys json.objlen json.resp json.strlen \
-    json.type ft._list ft.aggregate ft.info ft.search ft.tagvals";
+    json.type sdiffcard sunioncard ft._list ft.aggregate ft.info ft.search ft.tagvals";
 
 /// Commands that run a script, and can therefore return arbitrary errors.
 pub(crate) const SCRIPTS: &str = "eval evalsha fcall eval_ro evalsha_ro fcall_ro";
@@ -28,7 +28,7 @@ const PER_SHARD: &str = "dbsize flushall flushdb function keys pubsub randomkey 
 /// The servers refuse all other commands that aren't about data.
 const UNSUPPORTED: [(&str, &str); 5] = [
     (
-        "blpop brpop blmove brpoplpush blmpop bzpopmin bzpopmax bzmpop",
+        "blpop brpop blmove blmovem brpoplpush blmpop bzpopmin bzpopmax bzmpop",
         "blocking isn't supported; poll with the non-blocking variant, such as LPOP",
     ),
     ("multi exec discard", "use Clerk::transaction"),

@@ -29,7 +29,9 @@ redis.call('SET', 'replies', redis.sha1hex(before .. cmsgpack.pack(reply)))
 ";
 
 /// Requests for the new features, which both versions must refuse alike before the upgrade.
-const PREMATURE: [&str; 5] = [
+const PREMATURE: [&str; 7] = [
+    "LMOVEM a b LEFT LEFT",
+    "XREAD MAXCOUNT 1 STREAMS a 0",
     "FT.CREATE early SCHEMA a TAG",
     "FT._LIST",
     "FT.SEARCH early *",

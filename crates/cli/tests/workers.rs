@@ -1,4 +1,4 @@
-//! Workers blocked in `BRPOP` receive every job, even while the cluster is having trouble.
+//! Blocked workers receive every job, even while the cluster is having trouble.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicI64, Ordering},
@@ -7,7 +7,10 @@ use std::{
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection, SetOnDrop, eventually, wait_until};
+use crate::{
+    proxy::{await_all, await_blocked},
+    support::{Cluster, Connection, SetOnDrop, array, eventually, proxy::Proxy, wait_until},
+};
 
 const JOBS: i64 = 20_000;
 const JOBS_PER_PUSH: usize = 500;
@@ -67,4 +70,35 @@ fn no_job_is_lost_when_the_workers_server_is_removed() {
         assert_eq!(cluster.connect(1).call(&["PONTOON", "REMOVE", "3"]), Reply::Ok);
         cluster.await_voters(1, &[1, 2]);
     });
+}
+
+/// The workers' server dies while they have moves in flight.
+#[test]
+fn a_batch_is_moved_exactly_once_through_a_failover() {
+    const BATCHES: usize = 600;
+    let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
+    let proxy = Proxy::start(&cluster, &["--wait-for-majority"]);
+    let jobs: Vec<_> = (0..3 * BATCHES + 3).map(|job| job.to_string()).collect();
+    let jobs: Vec<_> = jobs.iter().map(String::as_str).collect();
+    let (mut producer, mut workers) = (proxy.connect(), [(); 20].map(|()| proxy.connect()));
+    let (mut delivered, rounds) = (Vec::new(), BATCHES / workers.len());
+    let moves = b"BLMOVEM jobs taken LEFT RIGHT 0 EXACTLY 3 BULK\r\n".repeat(rounds);
+    workers[0].send(&moves).unwrap();
+    let server = await_blocked(&cluster);
+    workers[1..].iter_mut().for_each(|worker| worker.send(&moves).unwrap());
+    producer.call(&[&["RPUSH", "jobs"], &jobs[..]].concat());
+    for round in 0..rounds {
+        delivered
+            .extend(workers.iter_mut().map(|worker| worker.receive().expect("the proxy hides the failure")));
+        if round == 0 {
+            cluster.kill(server);
+        }
+    }
+    let (taken, left) = jobs.split_at(3 * BATCHES);
+    for batch in taken.chunks(3) {
+        assert!(delivered.contains(&array(batch)), "no worker has received {batch:?}");
+    }
+    assert_eq!(producer.ask("LRANGE taken 0 -1"), array(taken));
+    assert_eq!(producer.ask("LRANGE jobs 0 -1"), array(left));
 }

@@ -93,6 +93,7 @@ fn every_key_of_a_request_is_checked() {
         "eval x 1 own:1",
         "sort own:1 limit 0 1 store write",
         "xread streams read 0",
+        "lmovem own:1 write left left",
         "georadius read 1 1 1 m store write",
         "publish news:a x",
         "bitfield read get u8 0",
@@ -378,4 +379,16 @@ fn a_restriction_to_databases_is_stored_and_locks_nobody_out() {
     set_user(&mut group, "anna on nopass ~* &* +@all db=15,1");
     assert_eq!(group.machine.users().get(b"anna").unwrap().database_rule().unwrap(), "db=1,15");
     assert!(error(set_user(&mut group, "default db=0")).contains("no user able to manage users"));
+}
+
+#[test]
+fn a_script_checks_keys_behind_maxcount_from_level_2_on() {
+    for (level, error) in
+        [(1, "ERR syntax error"), (2, "ERR ACL failure in script: No permissions to access a key")]
+    {
+        let mut group = Group::at_level(pontoon_kv::FeatureLevel(level));
+        set_user(&mut group, "anna on nopass ~a +@all");
+        let script = command("EVAL \"return redis.pcall(unpack(ARGV))\" 0 XREAD MAXCOUNT 1 STREAMS b 0");
+        assert_eq!(run(&mut group, "anna", script), Reply::Error(error.into()));
+    }
 }

@@ -1,11 +1,11 @@
 //! The cluster's feature level says which commands and formats its members may use.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, CommandError, DirectoryId, FeatureLevel, Levels, LimitExceeded, Limits,
-    Machine, MemStore, NodeId, Outcome, Refusal, Reply, StoreError,
+    Addresses, Applied, Change, ClusterMode, CommandError, DirectoryId, FeatureLevel, Levels, LimitExceeded,
+    Limits, Machine, MemStore, NodeId, Outcome, Refusal, Reply, StoreError,
 };
 
-use crate::common::{command, entry_at, members, propose, set, words};
+use crate::common::{Group, command, entry_at, members, propose, set, value, words};
 
 fn levels(lowest: u32, highest: u32) -> Levels {
     Levels { lowest: FeatureLevel(lowest), highest: FeatureLevel(highest) }
@@ -101,4 +101,32 @@ fn a_script_cannot_call_commands_of_a_later_level() {
 fn a_newer_applied_record_is_unsupported_and_not_corrupt() {
     let opened = MemStore::from_pairs(vec![(vec![0].into(), vec![99].into())]);
     assert!(matches!(opened, Err(StoreError::Unsupported(_))));
+}
+
+#[test]
+fn level_1_lacks_the_commands_of_redis_8_10() {
+    let limits = Limits { level: FeatureLevel::FIRST, ..Limits::default() };
+    for line in ["LMOVEM a b LEFT LEFT", "BLMOVEM a b LEFT LEFT 0", "SUNIONCARD 1 a", "SDIFFCARD 1 a"] {
+        assert!(matches!(command(line).check(&limits), Err(LimitExceeded::Level { .. })), "{line}");
+    }
+}
+
+#[test]
+fn level_1_finds_no_keys_behind_a_newer_stream_option() {
+    for (level, error) in [(1, CommandError::new("ERR syntax error")), (2, CommandError::CROSS_SLOT)] {
+        let mut group = Group::at_level(FeatureLevel(level));
+        group.set_limits(Limits { cluster_mode: ClusterMode::Strict, ..group.limits });
+        for line in ["XREAD MAXCOUNT 1 STREAMS a b 0 0", "XREADGROUP GROUP g c MAXSIZE 1 STREAMS a b > >"] {
+            assert_eq!(group.run(line), Reply::from(error.clone()), "{line}");
+        }
+    }
+}
+
+#[test]
+fn cjson_preserves_empty_arrays_from_level_2_on() {
+    let script = "return type(cjson.decode_array_with_array_mt) ..
+        cjson.encode(setmetatable({}, {__is_cjson_array = true}))";
+    for (level, reply) in [(1, "nil{}"), (2, "function[]"), (1, "nil{}")] {
+        assert_eq!(Group::at_level(FeatureLevel(level)).execute(words(&["EVAL", script, "0"])), value(reply));
+    }
 }

@@ -60,6 +60,10 @@ LMOVE l l2 LEFT RIGHT = l2 rpush, l lpop
 RPOPLPUSH l l = l lpush, l rpop
 LMPOP 1 l LEFT COUNT 2 = l lpop, l del
 LMPOP 1 l LEFT COUNT 10 = -
+RPUSH l a b = l rpush
+LMOVEM l l LEFT RIGHT COUNT 9 OBO = l lpop, l rpush
+LMOVEM l batch LEFT RIGHT EXACTLY 9 OBO = -
+LMOVEM l batch LEFT RIGHT COUNT 9 OBO = batch rpush, l lpop, l del
 SADD s a b c d = s sadd
 SREM s a = s srem
 SMOVE s s2 b = s srem, s2 sadd
@@ -368,7 +372,7 @@ fn new_keys_are_reported_as_in_redis_8_8() {
     let keys: Vec<_> = events_with("Kn").into_iter().map(|(key, _)| key).collect();
     assert_eq!(
         keys.join(" "),
-        "a f i x y z w bits b2 a aa a c c l lc l l2 s s2 s t u u h h h m n z z zz geo g2 g3 hll \
-         hll2 sorted st queue new"
+        "a f i x y z w bits b2 a aa a c c l lc l l2 l batch s s2 s t u u h h h m n z z zz geo g2 \
+         g3 hll hll2 sorted st queue new"
     );
 }

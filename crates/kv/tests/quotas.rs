@@ -20,13 +20,15 @@ use crate::{
 const WORK: &str = "EVAL \"redis.call('APPEND', 'results', ARGV[1]) return redis.call('RPOP', KEYS[1])\" 1";
 
 /// Commands that each take, move or acknowledge an element of [`with_queues`], in this order.
-const CONSUMERS: [&str; 16] = [
+const CONSUMERS: [&str; 18] = [
     "LPOP list",
     "BRPOP list 0",
     "LMPOP 1 list LEFT",
     "LMOVE list moved LEFT LEFT",
     "RPOPLPUSH list pushed",
     "BLMOVE list awaited LEFT LEFT 0",
+    "LMOVEM list batch LEFT LEFT COUNT 2 OBO",
+    "BLMOVEM list exact LEFT LEFT 0 EXACTLY 2 BULK",
     "LREM list 1 job",
     "SMOVE set taken a",
     "SPOP set",

@@ -110,7 +110,11 @@ fn a_failed_requeue_is_counted_and_blocks_nobody() {
 
 #[test]
 fn moves_and_stream_reads_are_cancelled_not_requeued() {
-    for pop in ["BLMOVE foo bar LEFT LEFT 0", "XREADGROUP GROUP g c BLOCK 0 STREAMS foo >"] {
+    for pop in [
+        "BLMOVE foo bar LEFT LEFT 0",
+        "BLMOVEM foo bar LEFT LEFT 0 EXACTLY 2 OBO",
+        "XREADGROUP GROUP g c BLOCK 0 STREAMS foo >",
+    ] {
         let mut script = with_pop(pop);
         assert_eq!([script.close(1), script.pass(5)].concat(), ["1 -> a"]);
         assert_eq!(script.reply(1, "+OK"), ["a < AGAIN 5 WRITE 1 1 1"]);

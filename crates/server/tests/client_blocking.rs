@@ -426,3 +426,22 @@ async fn a_client_stays_blocked_if_its_key_changes_type() {
     server.answer(next(&server).await.0, Reply::Array(Vec::new()));
     client.expect("*0\r\n").await;
 }
+
+#[tokio::test]
+async fn waiting_for_a_whole_batch_holds_nobody_up() {
+    let server = Server::executing().await;
+    let mut pusher = server.connect().await;
+    let mut three = server.send("BLMOVEM k taken LEFT RIGHT 0 EXACTLY 3 BULK\r\n").await;
+    pusher.until_blocked(1).await;
+    let mut two = server.send("BLMOVEM k taken LEFT RIGHT 0 EXACTLY 2 BULK\r\n").await;
+    pusher.until_blocked(2).await;
+    let mut any = server.send("BLMOVEM k taken LEFT RIGHT 0 COUNT 9 BULK\r\n").await;
+    pusher.until_blocked(3).await;
+    pusher.ask(&["RPUSH", "k", "a"], ":1\r\n").await;
+    any.expect(frame(&["a"])).await;
+    pusher.ask(&["RPUSH", "k", "b", "c"], ":2\r\n").await;
+    two.expect(frame(&["b", "c"])).await;
+    pusher.ask(&["RPUSH", "k", "d", "f"], ":2\r\n").await;
+    pusher.ask(&["LINSERT", "k", "AFTER", "d", "e"], ":3\r\n").await;
+    three.expect(frame(&["d", "e", "f"])).await;
+}

@@ -11,6 +11,7 @@
 //! | `@` | The reply or the effect depends on the time. |
 //! | `?` | Two correct servers may reply differently, or change their data differently. |
 //! | `!` | Redis 8.8 lacks the command or an option, or differs. It isn't compared with Redis. |
+//! | `2` | The command or an option needs feature level 2. |
 
 use std::sync::LazyLock;
 
@@ -52,7 +53,7 @@ impl Syntax {
     }
 
     fn parse(family: &'static str, marked: &'static str) -> Syntax {
-        let line = marked.trim_start_matches(['+', '-', '@', '?', '!', ' ']);
+        let line = marked.trim_start_matches(['+', '-', '@', '?', '!', '2', ' ']);
         let mut spaced = line.to_string();
         for bracket in ["[", "]", "{", "}", "|"] {
             spaced = spaced.replace(bracket, &format!(" {bracket} "));

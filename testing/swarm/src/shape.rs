@@ -17,7 +17,7 @@ const TYPES: [&str; 9] =
 /// Families with most of the code, and most of the thresholds.
 const COLLECTIONS: [&str; 5] = ["hashes", "lists", "sets", "sorted sets", "streams"];
 
-/// The family that only `tests/work.rs` uses. Random requests must be valid at feature level 1.
+/// The family that only `tests/work.rs` uses.
 const SEARCH: &str = "search";
 /// The family of documents has keys of its own, too. A plain `redis-server` lacks it.
 const JSON: &str = "json";
@@ -104,14 +104,18 @@ impl Shape {
     pub fn draw(seed: u64, target: Target) -> Shape {
         let rng = &mut Rng::new(seed);
         let wide = Shape::wide(seed, target, rng);
-        match target {
+        let mut shape = match target {
             // Only a bare state machine is fast enough for the long runs of a narrow shape.
             Target::Machine if rng.chance(0.6) => wide.narrow(rng),
             Target::Machine => wide.with_slots(rng).with_quotas(rng),
             Target::Server => wide.heavy(rng),
             Target::Fuzzer => wide.hostile(rng),
             _ => wide,
+        };
+        if shape.level() == FeatureLevel::FIRST {
+            shape.commands.0.retain(|syntax| !syntax.has_mark('2'));
         }
+        shape
     }
 
     /// Draws each parameter independently.
@@ -319,7 +323,7 @@ fn draw_commands(rng: &mut Rng, types: &[&str], target: Target) -> Commands {
     let left_out: (&[&str], &[char]) = match target {
         Target::Machine | Target::Server | Target::Fuzzer => (&["connection"], &[]),
         Target::Redis => (&[], &['?', '!']),
-        Target::Simulator => (&["connection", "databases", "scripts"], &['?', '@']),
+        Target::Simulator => (&["connection", "databases", "scripts"], &['?', '@', '2']),
     };
     let (share, share_of_others) = (*rng.pick(&[0.0, 0.1, 0.3, 1.0]), *rng.pick(&[0.0, 0.0, 0.05, 0.3]));
     let growth = *rng.pick(&[1, 1, 1, 3, 10]);

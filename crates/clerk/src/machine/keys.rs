@@ -9,8 +9,8 @@ use bytes::Bytes;
 use crate::command::SCRIPTS;
 
 /// Commands whose first key follows a subcommand or a number.
-const SECOND: &str =
-    "bitop json.debug lmpop msetex object sintercard xgroup xinfo zdiff zinter zintercard zmpop zunion";
+const SECOND: &str = "bitop json.debug lmpop msetex object sdiffcard sintercard sunioncard xgroup xinfo \
+    zdiff zinter zintercard zmpop zunion";
 
 pub(super) fn first(words: &[Bytes]) -> Option<&Bytes> {
     let name = words.first()?;

@@ -1,4 +1,4 @@
-//! `docs/commands.md` lists every command of Redis 8.8 and Valkey 9.1, and says whether it works.
+//! `docs/commands.md` lists every command of Redis 8.10 and Valkey 9.1, and says whether it works.
 //! `PONTOON_UPDATE=1` rewrites it.
 //!
 //! A server's `COMMAND` lists the commands that exist. `redis-7.txt` lists those of Redis, some
@@ -16,7 +16,7 @@ const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/commands
 const INTRODUCTION: &str = "\
 # Commands
 
-This page lists every command in Redis 8.8 and Valkey 9.1, whether Pontoon supports it, and how its behavior differs.
+This page lists every command in Redis 8.10 and Valkey 9.1, whether Pontoon supports it, and how its behavior differs.
 Where Redis and Valkey disagree, Pontoon follows Redis.
 [JSON](json.md) and [search](search.md) are built in. The other Redis modules aren't supported: time series (`TS.*`) and probabilistic data types (`BF.*`, `CF.*`, `CMS.*`, `TOPK.*`, `TDIGEST.*`).
 

@@ -13,6 +13,7 @@ mod indexes;
 mod modules;
 mod round_trip;
 mod server;
+mod versions;
 
 use std::process::Command;
 

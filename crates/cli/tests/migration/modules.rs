@@ -69,7 +69,7 @@ fn skip_drops_only_the_keys_that_it_matches() {
     let (cluster, skip) = (start_cluster(), ["--skip", "no:*"]);
     for (command, reason) in [
         ("JSON.MSET no:1 $ 1 wanted $ 2", "both imported and excluded"),
-        ("LMOVEM no:1 wanted LEFT LEFT", "its keys are unknown"),
+        ("LMOVEM no:1 wanted LEFT LEFT", "both imported and excluded"),
         ("TS.MADD no:1 1 1 wanted 1 1", "its keys are unknown"),
     ] {
         import(&cluster, &commands(command), &skip).expect(1, &["nothing was written", reason]);

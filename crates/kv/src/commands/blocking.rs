@@ -144,7 +144,7 @@ fn block_to_move(command: &Command) -> Result<Option<BlockingCall>, CommandError
 
 /// Describes how to wait for the elements of a single key. `args` are the command's arguments,
 /// changed so that it takes elements only from this key.
-fn source(command: &Command, key: &Bytes, args: &[Bytes]) -> Source {
+pub(super) fn source(command: &Command, key: &Bytes, args: &[Bytes]) -> Source {
     let count = if command.spec().is_in(Categories::LIST) { &b"llen"[..] } else { b"zcard" };
     let make = |spec, args: &[Bytes]| {
         Command::new(spec, command.database(), args).expect("the number of arguments is right")

@@ -28,7 +28,7 @@ pub(crate) const SPECS: &[Spec] = &[
 ];
 
 /// Steps for decoding the registers of a HyperLogLog, in addition to those for reading its bytes.
-const REGISTERS_STEPS: u64 = 64;
+pub(super) const REGISTERS_STEPS: u64 = 64;
 /// Work of hashing an element and finding its register's span, as a number of elements.
 const PLACE_ELEMENTS: u64 = 4;
 

@@ -1,5 +1,7 @@
 //! List commands.
 
+pub(super) mod batches;
+
 use bytes::Bytes;
 
 use crate::{

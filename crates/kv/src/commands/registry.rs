@@ -64,7 +64,7 @@ use super::{
 };
 pub use crate::exec::spec::*;
 
-const TABLES: [&[Spec]; 26] = [
+const TABLES: [&[Spec]; 28] = [
     strings::SPECS,
     bits::SPECS,
     keys::SPECS,
@@ -79,7 +79,9 @@ const TABLES: [&[Spec]; 26] = [
     hashes::SPECS,
     hashes::expiry::SPECS,
     lists::SPECS,
+    lists::batches::SPECS,
     sets::SPECS,
+    sets::counts::SPECS,
     sorted_sets::SPECS,
     sorted_sets::ranges::SPECS,
     sorted_sets::unions::SPECS,

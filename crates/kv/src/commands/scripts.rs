@@ -238,7 +238,10 @@ impl Data<'_, '_, '_> {
             return Err(CommandError::new("ERR Write commands are not allowed from read-only scripts."));
         }
         let args = copies(&words[1..]);
-        self.check(spec, &args)?;
+        match spec.hides_keys(self.call.level(), &args) {
+            true => self.check(&spec.on(NO_KEYS, spec.effect), &args)?,
+            false => self.check(spec, &args)?,
+        }
         let command = Command::new(spec, self.database, &args)?;
         // A script never waits, but the timeout must be valid.
         if spec.has(BLOCKING) && !matches!(spec.keys, Keys::Streams) {

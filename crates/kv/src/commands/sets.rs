@@ -1,11 +1,13 @@
 //! Set commands.
 
+pub(super) mod counts;
+
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use super::{
-    lists::{counted_keys, parse_pop_count},
+    lists::parse_pop_count,
     random::{choose, parse_count},
     scan::Scan,
 };
@@ -292,11 +294,7 @@ fn store(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
 
 /// `SINTERCARD numkeys key [key ...] [LIMIT limit]`
 fn sintercard(call: &mut Call) -> Result<Reply, Failure> {
-    let args = call.args();
-    if parse_integer(&args[0]).is_some_and(|keys| keys > args.len() as i64 - 1) {
-        return Err(CommandError::new("ERR Number of keys can't be greater than number of args").into());
-    }
-    let (keys, options) = counted_keys(args)?;
+    let (keys, options) = counts::keys_and_options(call.args())?;
     let limit = parse_limit(options)?;
     let mut count = 0;
     combine(call, Combine::Intersection, keys, &mut |_, _| {

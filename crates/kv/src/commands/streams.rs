@@ -7,6 +7,7 @@ mod idempotence;
 pub(super) mod info;
 mod reads;
 mod removals;
+mod totals;
 mod waiting;
 
 use std::ops::RangeInclusive;

@@ -11,13 +11,13 @@ use super::{
     acl::{DEFAULT_USER, User, UserId},
     blocking::BlockingCall,
     spec::{
-        ANY_SLOT, CHANGES_METADATA, CONSUMES, DENYOOM, Keys, PUBSUB, READONLY, RETURNS_VALUES, RUNS_SCRIPT,
-        Spec, TAKES_DUMP, USES_INDEXES, WHOLE_DATABASE, WRITE,
+        ANY_SLOT, CHANGES_METADATA, CONSUMES, DENYOOM, Keys, NO_KEYS, PUBSUB, READONLY, RETURNS_VALUES,
+        RUNS_SCRIPT, Spec, TAKES_DUMP, USES_INDEXES, WHOLE_DATABASE, WRITE,
     },
     turn::{Claim, Turn},
 };
 use crate::{
-    CommandError, Database, FeatureLevel, Limits,
+    CommandError, Database, FeatureLevel, Levels, Limits,
     store::limits::{COMMAND_PARTS_MAX, LimitExceeded},
 };
 
@@ -208,19 +208,22 @@ impl Command {
 
     /// Like [`Command::slot`], taking pinned databases into account.
     pub fn slot_with(&self, pins: &Pins) -> Option<Slot> {
-        self.slots(*pins).next()
+        self.slots(*pins, Levels::KNOWN.highest).next()
     }
 
     /// Whether the command's keys and shard channels span several slots, given these pins.
     pub fn names_several_slots(&self, pins: &Pins) -> bool {
-        let mut slots = self.slots(*pins);
+        let mut slots = self.slots(*pins, Levels::KNOWN.highest);
         slots.next().is_some_and(|first| slots.any(|slot| slot != first))
     }
 
     /// The slot of each key and shard channel that the command names. In a pinned database, a
     /// script, a search command and a proxy's `SCAN` name the pin even without a key.
-    pub(crate) fn slots(&self, pins: Pins) -> impl Iterator<Item = Slot> {
-        let parts = self.parts().iter().filter(|part| !part.spec.has(ANY_SLOT));
+    pub(crate) fn slots(&self, pins: Pins, level: FeatureLevel) -> impl Iterator<Item = Slot> {
+        let parts = self
+            .parts()
+            .iter()
+            .filter(move |part| !part.spec.has(ANY_SLOT) && !part.spec.hides_keys(level, part.args()));
         parts.flat_map(move |part| {
             // Channels belong to no database.
             let pin = if part.spec.has(PUBSUB) { None } else { pins.get(part.database.number()) };
@@ -345,7 +348,8 @@ impl Command {
         if self.args().iter().all(|arg| arg.len() <= keys_max.min(others_max) as usize) {
             return Ok(());
         }
-        let mut keys = self.spec.keys.positions(self.args()).peekable();
+        let keys = if self.spec.hides_keys(limits.level, self.args()) { NO_KEYS } else { self.spec.keys };
+        let mut keys = keys.positions(self.args()).peekable();
         for (at, arg) in self.args().iter().enumerate() {
             let (is_key, bytes) = (keys.next_if_eq(&at).is_some(), arg.len());
             if is_key && bytes > keys_max as usize {

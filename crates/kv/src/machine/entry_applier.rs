@@ -279,8 +279,10 @@ impl EntryApplier<'_, '_> {
             Outcome::IdRefused(Refusal::SessionUnknown)
                 if write_id.is_some_and(|id| id.kind == WriteKind::Unordered) =>
             {
-                let unowned =
-                    command.slot_with(&self.members.pins).filter(|slot| !self.members.slots.contains(*slot));
+                let unowned = command
+                    .slots(self.members.pins, self.members.limits.level)
+                    .next()
+                    .filter(|slot| !self.members.slots.contains(*slot));
                 return Ok(unowned.map_or(outcome, moved));
             }
             _ => {}

@@ -36,7 +36,7 @@ impl FeatureLevel {
     /// Level 1, the lowest level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
-    /// Level 2, from version 0.2.0: search indexes, their commands and their ACL category.
+    /// Level 2, from version 0.2.0: search indexes, and the additions of Redis 8.10.
     pub const SEARCH: FeatureLevel = FeatureLevel(2);
 
     /// The level after this one.

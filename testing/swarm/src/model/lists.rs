@@ -12,6 +12,10 @@ impl Call<'_> {
             ("lmove" | "blmove", [from, to, take, put, ..]) => {
                 return self.move_element(from, to, is(take, "LEFT"), is(put, "LEFT"));
             }
+            ("lmovem", [from, to, take, put, options @ ..])
+            | ("blmovem", [from, to, take, put, _, options @ ..]) => {
+                return self.move_batch([from, to], [take, put].map(|end| is(end, "LEFT")), options);
+            }
             ("rpoplpush" | "brpoplpush", [from, to, ..]) => return self.move_element(from, to, false, true),
             ("lmpop" | "blmpop" | "blpop" | "brpop", _) => return Err(NoReply::NoOpinion),
             _ => {}
@@ -70,6 +74,33 @@ impl Call<'_> {
         let value = pop(self.list(from)?, takes_left).expect("the list isn't empty");
         push(self.list(to)?, puts_left, value.clone());
         Ok(Reply::Bytes(value))
+    }
+
+    fn move_batch(
+        &mut self,
+        [from, to]: [&Bytes; 2],
+        [takes_left, puts_left]: [bool; 2],
+        options: &[Bytes],
+    ) -> Expected {
+        let wanted = options.get(1).map_or(Ok(1), |wanted| parse(wanted))?;
+        let has = |name| options.iter().any(|option| is(option, name));
+        if wanted == 0 {
+            return Err(NoReply::Error);
+        }
+        let len = self.list(from)?.len();
+        if len == 0 || has("EXACTLY") && len < wanted {
+            return Ok(Reply::NullArray);
+        }
+        self.list(to)?;
+        let range = if takes_left { 0..len.min(wanted) } else { len.saturating_sub(wanted)..len };
+        let mut batch: Vec<_> = self.list(from)?.drain(range).collect();
+        if has("OBO") && takes_left == puts_left {
+            batch.reverse();
+        }
+        let target = self.list(to)?;
+        let at = if puts_left { 0 } else { target.len() };
+        target.splice(at..at, batch.clone());
+        Ok(Reply::Array(texts(&batch)))
     }
 
     fn list(&mut self, key: &Bytes) -> Result<&mut Vec<Bytes>, NoReply> {

@@ -24,7 +24,16 @@ impl Call<'_> {
                 self.members(to)?.extend(moves.then(|| member.clone()));
                 return Ok(flag(moves));
             }
-            ("sintercard", _) => return Err(NoReply::NoOpinion),
+            ("sintercard" | "sunioncard" | "sdiffcard", [keys, rest @ ..]) => {
+                let (keys, options) = rest.split_at(parse(keys)?);
+                let limit = match options {
+                    [] => 0,
+                    [_, limit] => parse(limit)?,
+                    _ => return Err(NoReply::NoOpinion),
+                };
+                let len = self.combine(keys)?.len();
+                return Ok(count(if limit == 0 { len } else { len.min(limit) }));
+            }
             _ => {}
         }
         let set = self.members(&args[0])?;
@@ -54,7 +63,7 @@ impl Call<'_> {
         let (name, mut result) = (self.name, self.members(&keys[0])?.clone());
         for key in &keys[1..] {
             let other = self.members(key)?;
-            match name.trim_end_matches("store") {
+            match name.trim_end_matches("store").trim_end_matches("card") {
                 "sunion" => result.extend(other.iter().cloned()),
                 how => result.retain(|member| other.contains(member) == (how == "sinter")),
             }

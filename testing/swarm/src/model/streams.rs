@@ -35,7 +35,10 @@ impl Call<'_> {
             ("xread" | "xreadgroup" | "xinfo", _) => return Err(NoReply::NoOpinion),
             _ => &args[0],
         };
-        let most = self.option(3, "COUNT").map_or(Ok(usize::MAX), |most| parse(&most[0]));
+        let most = self
+            .option(3, "COUNT")
+            .or(self.option(3, "MAXCOUNT"))
+            .map_or(Ok(usize::MAX), |most| parse(&most[0]));
         let is_pending = !self.has(3, "NOACK");
         let (min_idle, reply) = (self.option(3, "CLAIM").and_then(<[_]>::first).cloned(), self.reply);
         let Some(Value::Stream(stream)) = self.keys().get_mut(key).map(|key| &mut key.value) else {

@@ -7,9 +7,10 @@ use bytes::Bytes;
 
 use super::{
     delivered_max, entries, entry_reply, group_of_read, id_reply, info::Positions, load, open, parse_id,
+    totals::Totals,
 };
 use crate::{
-    Call, CommandError, Failure, Reply,
+    Call, CommandError, Failure, FeatureLevel, Reply,
     data::collection::{Direction, Group, Pending, Stream, StreamId, next_count},
     redis::{argv::Options, numbers::parse_integer},
     store::layout::corrupt,
@@ -19,8 +20,8 @@ use crate::{
 /// again. Smaller numbers stay in place, because `XSETID` allows their ids to be reused.
 const SET_ASIDE_MIN: usize = 64;
 
-/// Arguments of an `XREAD`: `[COUNT count] [BLOCK ms] STREAMS key... id...`. An `XREADGROUP` also
-/// has `GROUP group consumer` and `[NOACK] [CLAIM min-idle-ms]`.
+/// Arguments of an `XREAD`: `[COUNT count] [MAXCOUNT count] [MAXSIZE bytes] [BLOCK ms] STREAMS
+/// key... id...`. An `XREADGROUP` also has `GROUP group consumer` and `[NOACK] [CLAIM ms]`.
 pub(super) struct ReadArguments<'a> {
     /// Names of the group and the consumer.
     pub(super) group: Option<[&'a Bytes; 2]>,
@@ -29,20 +30,31 @@ pub(super) struct ReadArguments<'a> {
     pub(super) min_idle_ms: Option<u64>,
     /// Maximum number of entries of each stream.
     pub(super) count_max: u64,
+    totals: Totals,
     pub(super) keys: &'a [Bytes],
     ids: &'a [Bytes],
 }
 
 impl<'a> ReadArguments<'a> {
-    pub(super) fn parse(args: &'a [Bytes], has_group: bool) -> Result<ReadArguments<'a>, CommandError> {
+    pub(super) fn parse(
+        args: &'a [Bytes],
+        has_group: bool,
+        level: FeatureLevel,
+    ) -> Result<ReadArguments<'a>, CommandError> {
         let (mut group, mut no_ack, mut min_idle_ms, mut count_max) = (None, false, None, u64::MAX);
-        let mut options = Options::new(args);
+        let (mut options, mut totals) = (Options::new(args), Totals::default());
         while let Some(option) = options.next() {
             match (&*option, options.len()) {
                 ("block", 1..) => check_timeout(options.value()?)?,
                 ("count", 1..) => {
                     let count = u64::try_from(options.integer()?).unwrap_or(0);
                     count_max = if count == 0 { u64::MAX } else { count };
+                }
+                ("maxcount", 1..) if level >= FeatureLevel::SEARCH => {
+                    totals.count_max = Some(positive("MAXCOUNT", options.integer()?)?);
+                }
+                ("maxsize", 1..) if level >= FeatureLevel::SEARCH => {
+                    totals.bytes_max = Some(positive("MAXSIZE", options.integer()?)?);
                 }
                 (name @ "group", 2..) | (name @ "claim", 1..) | (name @ "noack", _) if !has_group => {
                     return Err(CommandError::from(format!(
@@ -66,12 +78,23 @@ impl<'a> ReadArguments<'a> {
                     if group.is_none() && has_group {
                         return Err(CommandError::new("ERR Missing GROUP option for XREADGROUP"));
                     }
-                    return Ok(ReadArguments { group, no_ack, min_idle_ms, count_max, keys, ids });
+                    if count_max != u64::MAX && count_max > totals.count_left() {
+                        return Err(CommandError::new("ERR MAXCOUNT must be greater than or equal to COUNT"));
+                    }
+                    let count_max = count_max.min(totals.entries_max());
+                    return Ok(ReadArguments { group, no_ack, min_idle_ms, count_max, totals, keys, ids });
                 }
                 _ => break,
             }
         }
         Err(CommandError::SYNTAX)
+    }
+}
+
+fn positive(option: &str, number: i64) -> Result<u64, CommandError> {
+    match number {
+        1.. => Ok(number.cast_unsigned()),
+        _ => Err(format!("ERR {option} must be a positive integer").into()),
     }
 }
 
@@ -110,6 +133,7 @@ fn next_entries(
     stream: &Stream,
     first: StreamId,
     count_max: u64,
+    request: &mut ReadArguments,
     must_return: bool,
 ) -> Result<(u64, Vec<(StreamId, Reply)>), Failure> {
     let mut found = Vec::new();
@@ -119,8 +143,11 @@ fn next_entries(
             if !is_needed && !has_room(call, &fields) {
                 return Ok(false);
             }
-            found.push((id, entry_reply(call, id, fields)?));
-            Ok((found.len() as u64) < count_max)
+            let entry = entry_reply(call, id, fields)?;
+            let entry = if request.min_idle_ms.is_some() { with_numbers(entry, 0, 0) } else { entry };
+            request.totals.add(&entry);
+            found.push((id, entry));
+            Ok((found.len() as u64) < count_max && !request.totals.is_reached())
         })?;
     Ok((earlier, found))
 }
@@ -130,15 +157,19 @@ fn reply(streams: Vec<(Reply, Reply)>) -> Reply {
 }
 
 pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
-    let request = ReadArguments::parse(call.args(), false)?;
+    let mut request = ReadArguments::parse(call.args(), false, call.level())?;
     let mut streams = Vec::new();
     for (key, id) in request.keys.iter().zip(request.ids) {
         let stream = load(call, key)?;
+        // Beyond the limits, keys and ids are only checked.
+        let stream = if request.totals.begin_stream(key) { stream } else { None };
         let last_id = match &id[..] {
             b"$" => continue,
             b"+" => {
                 let last = |stream| entries(call, &stream, StreamId::ALL, Direction::Backward, 1);
                 if let Some((_, entry)) = stream.map_or(Ok(Vec::new()), last)?.pop() {
+                    request.totals.add(&entry);
+                    request.totals.end_stream(1);
                     streams.push((Reply::Bytes(key.clone()), Reply::Array(vec![entry])));
                 }
                 continue;
@@ -151,8 +182,10 @@ pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
             id => parse_id(id, 0)?,
         };
         let (Some(stream), Some(first)) = (stream, last_id.next()) else { continue };
-        let (_, found) = next_entries(call, &stream, first, request.count_max, streams.is_empty())?;
+        let (_, found) =
+            next_entries(call, &stream, first, request.count_max, &mut request, streams.is_empty())?;
         if !found.is_empty() {
+            request.totals.end_stream(found.len());
             let found = found.into_iter().map(|(_, entry)| entry).collect();
             streams.push((Reply::Bytes(key.clone()), Reply::Array(found)));
         }
@@ -161,7 +194,7 @@ pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
-    let mut request = ReadArguments::parse(call.args(), true)?;
+    let mut request = ReadArguments::parse(call.args(), true, call.level())?;
     let Some([group_name, consumer_name]) = request.group else { unreachable!("the parser checks this") };
     request.count_max = request.count_max.min((delivered_max(call) / request.keys.len() as u64).max(1));
     let mut streams = Vec::new();
@@ -181,11 +214,14 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
             b">" => StreamId::MAX,
             id => parse_id(id, 0)?,
         };
+        if !request.totals.begin_stream(key) {
+            continue;
+        }
         let found = if let Some(first) = last_id.next() {
             let consumer = stream.see_consumer(call, key, &group, consumer_name, false)?;
-            Some(deliver_again(call, &mut stream, &group, consumer, first, request.count_max)?)
+            Some(deliver_again(call, &mut stream, &group, consumer, first, &mut request)?)
         } else {
-            let delivery = Delivery::choose(call, &stream, &group, &request, streams.is_empty())?;
+            let delivery = Delivery::choose(call, &stream, &group, &mut request, streams.is_empty())?;
             let is_pending = !request.no_ack;
             let is_active = !delivery.idle.found.is_empty() || is_pending && !delivery.new.is_empty();
             let consumer = stream.see_consumer(call, key, &group, consumer_name, is_active)?;
@@ -193,7 +229,10 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
             Some(delivery.replies).filter(|replies| !replies.is_empty())
         };
         call.save_unseen(opened, stream.close())?;
-        streams.extend(found.map(|found| (Reply::Bytes(key.clone()), Reply::Array(found))));
+        if let Some(found) = found {
+            request.totals.end_stream(found.len());
+            streams.push((Reply::Bytes(key.clone()), Reply::Array(found)));
+        }
     }
     Ok(reply(streams))
 }
@@ -257,7 +296,7 @@ impl Delivery {
         call: &mut Call,
         stream: &Stream,
         group: &Group,
-        request: &ReadArguments,
+        request: &mut ReadArguments,
         must_return: bool,
     ) -> Result<Delivery, Failure> {
         let (mut delivery, now) = (Delivery::default(), call.now());
@@ -267,27 +306,33 @@ impl Delivery {
         for (at, (id, pending)) in delivery.idle.found.clone().into_iter().enumerate() {
             let fields = stream.get(call, id)?.ok_or_else(|| corrupt("a stream", "an entry is missing"))?;
             let is_needed = must_return && at == 0;
-            if !is_needed && !has_room(call, &fields) {
+            if request.totals.is_reached() || !is_needed && !has_room(call, &fields) {
                 delivery.idle.found.truncate(at);
                 return Ok(delivery);
             }
             // As in Redis, a released entry has been idle since 1970.
             let idle_ms = pending.consumer.map_or(call.clock().unix_ms(now), |_| pending.idle_ms(now.0));
-            let entry = entry_reply(call, id, fields)?;
-            delivery.replies.push(with_numbers(entry, idle_ms, pending.deliveries));
+            let entry = with_numbers(entry_reply(call, id, fields)?, idle_ms, pending.deliveries);
+            request.totals.add(&entry);
+            delivery.replies.push(entry);
         }
         let count_max = request.count_max - delivery.replies.len() as u64;
-        let Some(first) = group.last_id.next().filter(|_| count_max > 0) else { return Ok(delivery) };
-        let (earlier, found) =
-            next_entries(call, stream, first, count_max, must_return && delivery.replies.is_empty())?;
+        if count_max == 0 || request.totals.is_reached() {
+            return Ok(delivery);
+        }
+        let Some(first) = group.last_id.next() else { return Ok(delivery) };
+        let (earlier, found) = next_entries(
+            call,
+            stream,
+            first,
+            count_max,
+            request,
+            must_return && delivery.replies.is_empty(),
+        )?;
         delivery.has_earlier = earlier > 0;
         for (id, entry) in found {
             delivery.new.push(id);
-            delivery.replies.push(if request.min_idle_ms.is_some() {
-                with_numbers(entry, 0, 0)
-            } else {
-                entry
-            });
+            delivery.replies.push(entry);
         }
         Ok(delivery)
     }
@@ -341,16 +386,16 @@ fn deliver_again(
     group: &Group,
     consumer: u32,
     first: StreamId,
-    count_max: u64,
+    request: &mut ReadArguments,
 ) -> Result<Vec<Reply>, Failure> {
     let (mut own, mut found) = (Vec::new(), Vec::new());
     stream.visit_pending(call, group, Some(consumer), first, &mut |call, id, pending| {
         call.spend(1)?;
         own.push((id, pending));
-        Ok((own.len() as u64) < count_max)
+        Ok((own.len() as u64) < request.count_max)
     })?;
     for (id, pending) in own {
-        found.push(match stream.get(call, id)? {
+        let entry = match stream.get(call, id)? {
             Some(fields) if !found.is_empty() && !has_room(call, &fields) => break,
             Some(fields) => {
                 let (delivered_ms, deliveries) = (call.now().0, next_count(pending.deliveries));
@@ -358,7 +403,12 @@ fn deliver_again(
                 entry_reply(call, id, fields)?
             }
             None => Reply::Array(vec![id_reply(call, id)?, Reply::NullArray]),
-        });
+        };
+        request.totals.add(&entry);
+        found.push(entry);
+        if request.totals.is_reached() {
+            break;
+        }
     }
     Ok(found)
 }

@@ -7,7 +7,7 @@ use super::{
     reads::{IdleEntries, ReadArguments},
 };
 use crate::{
-    Call, Command, CommandError, Failure, Reply,
+    Call, Command, CommandError, Failure, Levels, Reply,
     data::collection::StreamId,
     exec::{
         blocking::{BlockingCall, Source, due_in},
@@ -33,7 +33,7 @@ pub(super) fn xlastid(call: &mut Call) -> Result<Reply, Failure> {
 /// Takes the arguments of an `XREADGROUP` whose ids are all `>`, and replies as
 /// [`Source::available`] describes. An element is the `COUNT` entries of one call.
 pub(super) fn xready(call: &mut Call) -> Result<Reply, Failure> {
-    let request = ReadArguments::parse(call.args(), true)?;
+    let request = ReadArguments::parse(call.args(), true, call.level())?;
     let Some([name, _]) = request.group else { unreachable!("the parser checks this") };
     let mut delays_ms = Vec::new();
     for key in request.keys {
@@ -62,8 +62,8 @@ pub(super) fn block(command: &Command) -> Result<Option<BlockingCall>, CommandEr
     let Some(timeout) = option_of_read(args, "block").and_then(|option| args.get(option + 1)) else {
         return Ok(None);
     };
-    // An invalid command must fail now, and not wait.
-    let request = ReadArguments::parse(args, !command.is_read())?;
+    // An invalid command must fail now, and not wait. The first attempt checks the feature level.
+    let request = ReadArguments::parse(args, !command.is_read(), Levels::KNOWN.highest)?;
     let timeout_ms = parse_unsigned(timeout).filter(|ms| *ms > 0);
     let store_keys: Vec<_> = command.keys().map(|key| head_key(command.database(), key)).collect();
     // Consumers that want the same entries wait in one queue. One that reads its pending entries

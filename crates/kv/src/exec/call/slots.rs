@@ -73,7 +73,7 @@ impl Call<'_, '_> {
     #[inline]
     pub(super) fn use_named_keys(&mut self) -> Result<(), Failure> {
         if self.is_cluster_mode() {
-            self.use_slots(self.command.slots(self.placement().pins))
+            self.use_slots(self.command.slots(self.placement().pins, self.level()))
         } else {
             Ok(())
         }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{PUBSUB, Spec};
-use crate::redis::numbers::parse_integer;
+use crate::{FeatureLevel, redis::numbers::parse_integer};
 
 /// Arguments that are keys. The first argument after the command's name has the position 1.
 #[derive(Debug, Clone, Copy)]
@@ -71,6 +71,15 @@ impl Keys {
 }
 
 impl Spec {
+    /// Whether the keys follow an option that this level lacks. Such a request fails, but an older
+    /// binary can't find its keys, so the state machine must not check them either.
+    #[inline]
+    pub(crate) fn hides_keys(&self, level: FeatureLevel, args: &[Bytes]) -> bool {
+        level < FeatureLevel::SEARCH
+            && matches!(self.keys, Keys::Streams)
+            && ["maxcount", "maxsize"].iter().any(|name| option_of_read(args, name).is_some())
+    }
+
     /// Returns the keys that a request names. Scripts and the patterns of `SORT` may use other
     /// keys, too. `args` don't include the command's name.
     pub fn named_keys<'a>(&self, args: &'a [Bytes]) -> impl Iterator<Item = &'a Bytes> + use<'a> {
@@ -103,8 +112,15 @@ fn streams(args: &[Bytes]) -> Option<Range<usize>> {
 /// like the option's name.
 pub(crate) fn option_of_read(args: &[Bytes], name: &str) -> Option<usize> {
     /// The options, each with the number of its values.
-    const OPTIONS: [(&str, usize); 5] =
-        [("group", 2), ("count", 1), ("block", 1), ("noack", 0), ("claim", 1)];
+    const OPTIONS: [(&str, usize); 7] = [
+        ("group", 2),
+        ("count", 1),
+        ("block", 1),
+        ("noack", 0),
+        ("claim", 1),
+        ("maxcount", 1),
+        ("maxsize", 1),
+    ];
     let mut at = 0;
     loop {
         let word = args.get(at)?;

@@ -32,11 +32,13 @@ pub(crate) fn count_of_sort(args: &[Bytes]) -> usize {
     option(args, "limit", 2).unwrap_or(1)
 }
 
-/// `COUNT` applies to each stream. Without it, or with 0, the reply has all entries.
+/// `COUNT` applies to each stream. Without it, or with 0, the reply has all entries up to
+/// `MAXCOUNT`.
 pub(crate) fn count_of_xreadgroup(args: &[Bytes]) -> usize {
     let count = option_of_read(args, "count").and_then(|at| number_at(args, at + 1));
     let each = count.filter(|count| *count > 0).unwrap_or(usize::MAX);
-    each.saturating_mul(Keys::Streams.positions(args).count())
+    let total = option_of_read(args, "maxcount").and_then(|at| number_at(args, at + 1));
+    each.saturating_mul(Keys::Streams.positions(args).count()).min(total.unwrap_or(usize::MAX))
 }
 
 /// `key group consumer min-idle-ms id... [option ...]`
