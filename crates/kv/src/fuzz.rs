@@ -16,12 +16,12 @@ pub use self::{
     users::user_change,
 };
 use crate::{
-    Applied, Command, CommandError, Encoding, Index, Machine, MemStore, Member, Proposals, Reply, Shard,
-    Split,
+    Applied, Command, CommandError, Database, Encoding, Index, Machine, MemStore, Member, Proposals, Reply,
+    Shard, Split,
     data::{import::Import, overlay::Overlay, reaper::Orphan, record::Head},
     exec::{
         acl::UserRecord,
-        call::{Budget, Call},
+        call::{Budget, Call, documents::SPLIT_THRESHOLD},
     },
     machine::{session::Session, system::SettingRecord},
     redis::rdb::StreamPart,
@@ -74,6 +74,15 @@ pub fn store_record(data: &[u8]) {
             "a head record has exactly one encoding"
         );
     }
+}
+
+/// Runs `work`, during which this thread splits the JSON values in one database if they are longer
+/// than `bytes`, instead of 4 KiB.
+pub fn with_split_threshold<T>(database: Database, bytes: usize, work: impl FnOnce() -> T) -> T {
+    let outer = SPLIT_THRESHOLD.replace(Some((database, bytes)));
+    let result = work();
+    SPLIT_THRESHOLD.set(outer);
+    result
 }
 
 /// Executes a command as the next log entry would, for up to `steps_max` steps, and discards its

@@ -197,7 +197,7 @@ fn a_request_with_a_corrupt_recorded_reply_is_not_rerun() {
 }
 
 /// For each type: a write that adds an element, and other commands. `#` stands for a number.
-const TYPES: [&[&str]; 7] = [
+const TYPES: [&[&str]; 8] = [
     &[
         "SETBIT bad 2#0000000 1",
         "GETRANGE bad 26250000 26250999",
@@ -259,13 +259,24 @@ const TYPES: [&[&str]; 7] = [
         "XTRIM bad ACKED MAXLEN #",
         "DUMP bad",
     ],
+    &[
+        r#"JSON.MERGE bad $ '{"o":{"k#":["@","@@","@@@"]}}'"#,
+        r#"JSON.ARRAPPEND bad $.o.k# '"@@@@@@@@"'"#,
+        r#"JSON.DEL bad '$.o["k#","k1"]'"#,
+        "JSON.ARRTRIM bad $.o.k# 1 -1",
+        "JSON.SET bad $.o.k# 1",
+        "JSON.SET bad $..[0] #",
+        "JSON.OBJKEYS bad $.o",
+        "JSON.GET bad",
+        "BATCH 2 3 COPY bad copy 2 DEL copy",
+    ],
 ];
 
 /// Simulates a bug by making a page or head missing, stale, misplaced, changed or truncated.
 #[test]
 fn a_corrupt_collection_never_stops_the_state_machine() {
     let found = std::cell::Cell::new(0);
-    for_seeds(0..300, |seed| {
+    for_seeds(0..344, |seed| {
         let (mut random, mut pair) = (Rng::new(seed), Pair::new());
         let lines = TYPES[seed as usize % TYPES.len()];
         let padding = "p".repeat([20, 100, 400][random.below(3) as usize]);

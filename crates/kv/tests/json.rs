@@ -1,6 +1,12 @@
 //! Limits, costs and dumps of JSON documents. `transcripts/json.txt` has their replies.
 
-use pontoon_kv::{CommandError, Limits, Reader, Reply, fuzz::dry_run, rdb, read_record, sole_key};
+mod layout;
+mod random;
+
+use pontoon_kv::{
+    Command, CommandError, DiskSpace, Entry, Limits, Outcome, Proposal, Proposals, Proposer, Reader, Reply,
+    SessionId, SessionKind, fuzz::dry_run, rdb, read_record, sole_key,
+};
 use pontoon_random::Rng;
 
 use crate::common::*;
@@ -9,6 +15,22 @@ fn group_with(text: &str) -> Group {
     let mut group = Group::with(Limits { write_steps_max: 1 << 17, ..Limits::DEFAULT });
     assert_eq!(group.execute(words(&["JSON.SET", "k", "$", text])), Reply::Ok);
     group
+}
+
+/// Executes a write in a single entry, whose proposer has seen this much disk space.
+fn execute_with(group: &mut Group, disk_space: DiskSpace, command: Command) -> Reply {
+    let entry = group.entry(&[]);
+    let (kind, session) = (SessionKind::Server, SessionId(entry.index.0 << 16));
+    let proposals =
+        [opening(kind), plain(session, 1, command), Proposal::Close { call: CALL, kind, session }];
+    let data = Proposals::encode_with_proposer(
+        Some(Proposer { slow_steps: group.machine.slow_steps(), disk_space }),
+        &proposals,
+    );
+    let (_, outcome) = group.machine.apply(&[Entry { data, ..entry }]).unwrap().remove(1);
+    pontoon_kv::verify(group.machine.store()).unwrap();
+    let Outcome::Reply(reply) = outcome else { panic!("{outcome:?}") };
+    reply
 }
 
 fn nested(levels: usize) -> String {

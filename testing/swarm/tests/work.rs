@@ -121,7 +121,7 @@ fn only_known_writes_grow_with_the_size_of_a_key() {
     const SPLITTABLE: &str =
         "xackdel xadd xautoclaim xdelex xtrim zrangestore zremrangebylex zremrangebyrank zremrangebyscore";
     /// Writes that search a whole document, if their path says so, without a reply for each match.
-    const SEARCHING: &str = "json.arrtrim json.clear json.del json.forget json.merge json.mset json.set";
+    const SEARCHING: &str = "json.clear json.del json.forget json.merge json.mset json.set";
     /// Writes that change the index catalog, which has a high fixed cost, or that delete all
     /// documents of an index.
     const INDEXING: &str = "ft.aliasadd ft.aliasdel ft.aliasupdate ft.create ft.drop ft.dropindex";

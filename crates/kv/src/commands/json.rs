@@ -7,6 +7,7 @@
 //! A `$` path returns one result per match. With a legacy path, a read reports on the first match
 //! and a write on the last match of the right type.
 
+mod patch;
 mod reads;
 mod rewrite;
 mod updates;

@@ -11,7 +11,7 @@
 //! | list | [`list`] | element, by position |
 //! | sorted set | [`sorted_set`] | member, by score |
 //! | stream | [`stream`] | fields and values, by id |
-//! | JSON | [`document`] | element or member of the root, by position |
+//! | JSON | [`document`] | element or member, by position |
 //!
 //! If a sorted set has more than one page, a second tree maps each member to its score. A stream
 //! always has a second tree, with its consumer groups and idempotent ids. A hash has one while any
@@ -37,7 +37,7 @@ use bytes::{BufMut, Bytes};
 
 pub(crate) use self::{
     bitmap::{Bitmap, VisitPart},
-    document::Document,
+    document::{Detail, Document, Layout, Selection, Style},
     hash::{FieldExpiries, Hash, HashBuilder},
     list::{List, ListBuilder},
     page::Entry,
@@ -199,13 +199,11 @@ impl Collection {
         let mut check = Check::new(reader, &self.pages);
         let order = match self.kind {
             Kind::Hash | Kind::Set => Order::KeysOrInsertion,
-            Kind::List | Kind::Json => Order::Positions,
+            Kind::List => Order::Positions,
+            Kind::Json => return document::verify(&mut check, self).and_then(|()| check.finish()),
             Kind::SortedSet => Order::KeysAndValues,
             Kind::Stream => Order::Keys,
         };
-        if self.kind == Kind::Json {
-            check.is_valid_value = document::entry_test(&self.rest);
-        }
         let len = check.tree(&self.root, order, &mut |_| ())?;
         if !self.may_stay() {
             return Err(corrupt("a collection", "it is empty"));
@@ -214,10 +212,6 @@ impl Collection {
             stream::verify(&mut check, &self.rest)?;
         } else if self.kind == Kind::Hash {
             hash::verify(&mut check, &self.rest, len)?;
-        } else if self.kind == Kind::Json {
-            if !document::is_valid_form(&self.rest, len) {
-                return Err(corrupt("a document", "its text is malformed"));
-            }
         } else if !self.rest.is_empty() && check.tree(&self.rest, Order::Keys, &mut |_| ())? != len {
             return Err(corrupt("a sorted set", "its trees have different lengths"));
         }
@@ -233,7 +227,7 @@ impl Paged for Collection {
     fn copy(&self, records: &mut impl Records) -> Result<Collection, Failure> {
         let second_root = match self.kind {
             Kind::Stream => Some(stream::Rest::read(&self.rest)?.second_root),
-            Kind::Json => None,
+            Kind::Json => return document::copy(records, self),
             Kind::Hash => FieldExpiries::read(&self.rest).map(|(_, root)| self.rest.slice_ref(root)),
             Kind::List | Kind::Set | Kind::SortedSet => {
                 Some(self.rest.clone()).filter(|root| !root.is_empty())

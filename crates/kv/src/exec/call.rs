@@ -6,6 +6,7 @@ mod bitmaps;
 mod budget;
 mod collections;
 mod corruption;
+pub(crate) mod documents;
 mod expiries;
 mod import;
 pub(crate) mod index;
@@ -24,6 +25,7 @@ use bytes::Bytes;
 
 pub(crate) use self::{
     budget::Budget,
+    documents::Origin,
     slots::SlotUse,
     space::{SpaceUse, database_full},
     writes::OpenKey,

@@ -3,4 +3,5 @@
 pub(crate) mod excerpt;
 pub(crate) mod meter;
 mod pattern;
+pub(crate) mod place;
 pub(crate) mod search;

@@ -12,7 +12,7 @@ pub(crate) mod path;
 
 pub(crate) use self::{
     cbor::text_of_cbor,
-    node::{Number, Type, depth, unquote, value_len},
+    node::{Number, Type, depth, label_len, long_containers, unquote, value_len},
     parse::{PARSE_COST, quote},
 };
 pub use self::{

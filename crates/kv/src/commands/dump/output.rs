@@ -7,7 +7,7 @@ use super::export::{Loss, Sink, Target};
 use crate::{
     Call, CommandError, Failure, StoreError,
     data::{
-        collection::{Collection, Direction, Document, Hash, Kind, List, SortedSet, Stream, Table},
+        collection::{Collection, Detail, Direction, Hash, Kind, List, Selection, SortedSet, Stream, Table},
         record::{Stored, Value},
     },
     redis::rdb::{JSON_AS_TEXT, MODULE_END, MODULE_STRING, MODULE_VALUE},
@@ -121,7 +121,7 @@ impl<'a> Output<'a> {
         match collection.kind {
             Kind::Stream => self.put_stream(call, key, &Stream::open(collection)?),
             Kind::Hash => self.put_hash(call, key, collection),
-            Kind::Json => self.put_document(call, key, &Document::open(collection)?),
+            Kind::Json => self.put_document(call, key, collection),
             Kind::List => {
                 let list = List::open(collection)?;
                 self.begin(call, LIST, key)?;
@@ -178,10 +178,11 @@ impl<'a> Output<'a> {
         &mut self,
         call: &mut Call,
         key: Option<&[u8]>,
-        document: &Document,
+        collection: &Collection,
     ) -> Result<(), Failure> {
-        let mut len = 0;
-        document.visit_text(call, 0..usize::MAX, &mut |call, piece| {
+        let document = call.open_document(collection)?;
+        let (all, mut len) = (Selection::Range(0..usize::MAX), 0);
+        document.visit_text(call, &all, Detail::Values, &mut |call, piece, _| {
             len += piece.len();
             Ok(call.check_reply_room(len)?)
         })?;
@@ -189,7 +190,7 @@ impl<'a> Output<'a> {
         self.put_length(JSON_AS_TEXT);
         self.bytes.push(MODULE_STRING);
         self.put_length(len as u64);
-        document.visit_text(call, 0..usize::MAX, &mut |call, piece| {
+        document.visit_text(call, &all, Detail::Values, &mut |call, piece, _| {
             self.bytes.extend_from_slice(piece);
             self.bound(call)
         })?;

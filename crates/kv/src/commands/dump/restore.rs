@@ -5,7 +5,8 @@ use bytes::Bytes;
 use super::{BAD_FORMAT, BAD_PAYLOAD, streams::StreamRestorer};
 use crate::{
     Call, CommandError, Failure, FeatureLevel,
-    data::collection::{Collection, Document, HashBuilder, Kind, ListBuilder, SortedSet, TableBuilder},
+    data::collection::{Collection, HashBuilder, Kind, ListBuilder, SortedSet, TableBuilder},
+    exec::call::Origin,
     redis::rdb::{self, Input, Malformed, Part, Version},
 };
 
@@ -52,7 +53,9 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
             let call = &mut *payload.call;
             match part {
                 Part::String(text) => whole = Some(Restored::String(text)),
-                Part::Json(text) => whole = Some(Restored::Collection(Document::build(call, text)?.close())),
+                Part::Json(text) => {
+                    whole = Some(Restored::Collection(call.build_document(text, Origin::Usual)?))
+                }
                 Part::Element(element) => list.get_or_insert_default().push(call, &element)?,
                 Part::Member(member) => {
                     set.get_or_insert_default().push(call, &member, &Bytes::new(), None)?;

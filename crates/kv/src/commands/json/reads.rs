@@ -7,15 +7,16 @@ use pontoon_lua::REPLY_DEPTH_MAX;
 
 use super::{EXPECTED_STRING, NO_ARRAY, NO_KEY};
 use crate::{
-    Call, CommandError, Failure, FixedLimit, Reply,
+    Call, CommandError, Failure, FeatureLevel, FixedLimit, Reply,
     data::{
         collection::{Document, Kind},
         record::Value,
     },
     exec::json::{
-        excerpt::{ALL_CHILDREN, END, Excerpt, Window},
+        excerpt::Excerpt,
         meter::Meter,
-        search::{are_same, search},
+        place::{ALL_CHILDREN, END, Need},
+        search::are_same,
     },
     redis::{
         argv::{Word, integer},
@@ -34,19 +35,19 @@ const EXPECTED_OBJECT: CommandError =
     CommandError::new("WRONGTYPE wrong type of path value - expected object");
 
 /// Per-command behavior of the commands that report a property of each match.
-struct Rules {
+struct Rules<'n> {
     /// The expected type, and the error returned when a legacy path matches a different type.
     only: Option<(Type, CommandError)>,
     /// The reply if the key is missing.
     no_key: Result<Reply, CommandError>,
     legacy_no_key: Result<Reply, CommandError>,
     legacy_no_match: Result<Reply, CommandError>,
-    window: Window<'static>,
+    need: Need<'n>,
 }
 
 const NIL: Result<Reply, CommandError> = Ok(Reply::Nil);
 const USUAL: Rules =
-    Rules { only: None, no_key: Err(NO_KEY), legacy_no_key: NIL, legacy_no_match: Err(NO_PATH), window: END };
+    Rules { only: None, no_key: Err(NO_KEY), legacy_no_key: NIL, legacy_no_match: Err(NO_PATH), need: END };
 
 /// Executes `key [path]`.
 fn describe(
@@ -57,12 +58,12 @@ fn describe(
 ) -> Result<Reply, Failure> {
     let meter = &mut Meter::new(call);
     let path = meter.path(args.get(1))?;
-    let document = Document::open(&meter.call.collection(&args[0], Kind::Json)?)?;
+    let document = meter.call.document(&args[0])?;
     if !document.exists() {
         return Ok(if path.is_legacy { rules.legacy_no_key } else { rules.no_key }?);
     }
-    let excerpt = Excerpt::load(meter, &document, &path, rules.window)?;
-    let mut replies = search(meter, excerpt.root(), &path.steps)?.into_iter().map(|node| {
+    let excerpt = Excerpt::load(meter, document, &path, rules.need)?;
+    let mut replies = excerpt.search(meter, &path.steps)?.into_iter().map(|node| {
         meter.call.reserve(0, 1)?;
         match rules.only.as_ref().filter(|(only, _)| *only != node.kind()) {
             Some((_, error)) if path.is_legacy => Err(error.clone().into()),
@@ -110,7 +111,7 @@ pub(super) fn objlen(call: &mut Call) -> Result<Reply, Failure> {
 
 pub(super) fn objkeys(call: &mut Call) -> Result<Reply, Failure> {
     let only = Some((Type::Object, NO_OBJECT));
-    let rules = Rules { only, legacy_no_match: NIL, window: ALL_CHILDREN, ..USUAL };
+    let rules = Rules { only, legacy_no_match: NIL, need: Need::Names, ..USUAL };
     describe(call, call.args(), rules, &|meter, node| {
         node.children().map(|member| string(meter, member.name())).collect::<Result<_, _>>().map(Reply::Array)
     })
@@ -127,12 +128,12 @@ pub(super) fn arrindex(call: &mut Call) -> Result<Reply, Failure> {
         _ => return Err(call.spec().arity_error().into()),
     };
     let only = Some((Type::Array, EXPECTED_ARRAY));
-    let rules =
-        Rules { only, no_key: Err(NO_PATH), legacy_no_key: Err(NO_PATH), window: ALL_CHILDREN, ..USUAL };
+    let range = |len| positions(&(start.min(len as i64 - 1)..if end == 0 { i64::MAX } else { end }), len);
+    let need = if call.level() > FeatureLevel::FIRST { Need::Children(&range) } else { ALL_CHILDREN };
+    let rules = Rules { only, no_key: Err(NO_PATH), legacy_no_key: Err(NO_PATH), need, ..USUAL };
     describe(call, call.args(), rules, &|meter, node| {
-        let len = node.len();
-        let range = positions(&(start.min(len as i64 - 1)..if end == 0 { i64::MAX } else { end }), len);
-        for (element, at) in node.children().skip(range.start).zip(range) {
+        let range = range(node.len());
+        for (element, at) in node.children().skip(range.start.saturating_sub(node.omitted.0)).zip(range) {
             if are_same(meter, element, Node::new(&wanted))? {
                 return Ok(Reply::length(at as u64));
             }
@@ -143,12 +144,12 @@ pub(super) fn arrindex(call: &mut Call) -> Result<Reply, Failure> {
 
 pub(super) fn memory(call: &mut Call) -> Result<Reply, Failure> {
     let (no_key, legacy_no_key) = (Ok(Reply::Array(Vec::new())), Ok(Reply::Integer(0)));
-    let rules = Rules { no_key, legacy_no_key, window: ALL_CHILDREN, ..USUAL };
+    let rules = Rules { no_key, legacy_no_key, need: ALL_CHILDREN, ..USUAL };
     describe(call, &call.args()[1..], rules, &|_, node| Ok(Reply::length(node.text().len() as u64)))
 }
 
 pub(super) fn resp(call: &mut Call) -> Result<Reply, Failure> {
-    let rules = Rules { no_key: NIL, window: ALL_CHILDREN, ..USUAL };
+    let rules = Rules { no_key: NIL, need: ALL_CHILDREN, ..USUAL };
     describe(call, call.args(), rules, &|meter, node| nested(meter, Node::new(node.text())))
 }
 
@@ -199,7 +200,7 @@ pub(super) fn get(call: &mut Call) -> Result<Reply, Failure> {
             _ => paths.push(word),
         }
     }
-    let document = Document::open(&call.collection(&call.args()[0], Kind::Json)?)?;
+    let document = call.document(&call.args()[0])?;
     if !document.exists() {
         return Ok(Reply::Nil);
     }
@@ -208,7 +209,7 @@ pub(super) fn get(call: &mut Call) -> Result<Reply, Failure> {
         texts_by_path(meter, &document, &paths)?
     } else {
         let path = meter.path(paths.pop())?;
-        text_at(meter, &document, &path)?.ok_or(NO_PATH)?
+        text_at(meter, document, &path)?.ok_or(NO_PATH)?
     };
     if layout == Layout::default() {
         return call.text(text.into());
@@ -225,7 +226,7 @@ pub(super) fn mget(call: &mut Call) -> Result<Reply, Failure> {
     for key in keys {
         let text = match meter.call.load(key)?.map(|head| head.value) {
             Some(Value::Collection(collection)) if collection.kind == Kind::Json => {
-                text_at(meter, &Document::open(&collection)?, &path)?
+                text_at(meter, meter.call.open_document(&collection)?, &path)?
             }
             _ => None,
         };
@@ -237,12 +238,12 @@ pub(super) fn mget(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 /// Returns an array of all matches, or the first match of a legacy path.
-fn text_at(meter: &mut Meter, document: &Document, path: &Path) -> Result<Option<Vec<u8>>, Failure> {
+fn text_at(meter: &mut Meter, document: Document, path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     let excerpt = Excerpt::load(meter, document, path, ALL_CHILDREN)?;
-    if path.is_legacy && path.steps.is_empty() {
+    if path.is_legacy && path.steps.len() == excerpt.root().depth {
         return Ok(Some(excerpt.text));
     }
-    let (matches, mut out) = (search(meter, excerpt.root(), &path.steps)?, Vec::new());
+    let (matches, mut out) = (excerpt.search(meter, &path.steps)?, Vec::new());
     if path.is_legacy {
         return matches.first().map(|first| meter.extend(&mut out, first.text()).map(|()| out)).transpose();
     }
@@ -261,7 +262,7 @@ fn texts_by_path(meter: &mut Meter, document: &Document, paths: &[&Bytes]) -> Re
     let (mut out, mut seen) = (Vec::new(), BTreeSet::new());
     for name in paths.iter().filter(|path| seen.insert(**path)) {
         let path = Path { is_legacy, ..meter.path(Some(name))? };
-        let text = text_at(meter, document, &path)?.ok_or(NO_PATH)?;
+        let text = text_at(meter, document.clone(), &path)?.ok_or(NO_PATH)?;
         let before: &[u8] = if out.is_empty() { b"{" } else { b"," };
         for part in [before, &quote(&String::from_utf8_lossy(name)), b":", &text] {
             meter.extend(&mut out, part)?;

@@ -12,10 +12,13 @@ use super::{
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    exec::json::{
-        excerpt::{ALL_CHILDREN, END, Excerpt, Window},
-        meter::Meter,
-        search::search,
+    exec::{
+        call::{OpenKey, Origin},
+        json::{
+            excerpt::{Excerpt, replace, save},
+            meter::Meter,
+            place::{ALL_CHILDREN, END, Need, Place},
+        },
     },
     redis::{
         argv::integer,
@@ -53,17 +56,38 @@ fn update<T: Clone>(
     call: &mut Call,
     path: Option<&Bytes>,
     only: Type,
-    window: Window,
+    need: Need,
     change: &dyn Fn(&mut Meter, Node) -> Updated<T>,
 ) -> Result<Results<T>, Failure> {
-    let (key, meter) = (&call.args()[0], &mut Meter::new(call));
+    let meter = &mut Meter::new(call);
     let path = meter.path(path)?;
+    let (opened, place) = locate(meter, &path, need)?;
+    update_at(meter, opened, place, &path, only, change)
+}
+
+fn locate<'a>(
+    meter: &mut Meter<'_, 'a, '_>,
+    path: &Path,
+    need: Need,
+) -> Result<(OpenKey<'a>, Place), Failure> {
+    let key = &meter.call.args()[0];
     let (opened, document) = open(meter.call, key)?;
     if !document.exists() {
         return Err(NO_KEY.into());
     }
-    let excerpt = Excerpt::load(meter, &document, &path, window)?;
-    let matches = search(meter, excerpt.root(), &path.steps)?;
+    Ok((opened, Place::find(meter, document, path, need)?))
+}
+
+fn update_at<T: Clone>(
+    meter: &mut Meter,
+    opened: OpenKey,
+    place: Place,
+    path: &Path,
+    only: Type,
+    change: &dyn Fn(&mut Meter, Node) -> Updated<T>,
+) -> Result<Results<T>, Failure> {
+    let excerpt = Excerpt::at(meter, place)?;
+    let matches = excerpt.search(meter, &path.steps)?;
     meter.call.reserve(0, matches.len())?;
     let mut all = vec![None; matches.len()];
     let text = rewrite(meter, &excerpt.text, &matches, |meter, number, old| {
@@ -75,7 +99,7 @@ fn update<T: Clone>(
         Ok(new)
     })?;
     if let Some(text) = text {
-        excerpt.save(meter, opened, document, text)?;
+        excerpt.save(meter, opened, text)?;
     }
     Ok(Results { all, is_legacy: path.is_legacy })
 }
@@ -168,7 +192,7 @@ fn insert(
     let meter = &mut Meter::new(call);
     let new = enclose(b'[', values.iter().map(|value| meter.value(value)).collect::<Result<Vec<_>, _>>()?);
     let (levels, window) = (depth(&new), |len| place(len).map_or(0..0, |at| at..at));
-    let results = update(call, call.args().get(1), Type::Array, &window, &|_, old| {
+    let results = update(call, call.args().get(1), Type::Array, Need::Children(&window), &|_, old| {
         check_depth(old, levels)?;
         let len = old.len();
         let at = place(len).ok_or(CommandError::new("ERR index out of bounds"))?;
@@ -186,7 +210,7 @@ pub(super) fn arrpop(call: &mut Call) -> Result<Reply, Failure> {
         let end = end_after(index, len);
         end.saturating_sub(1)..end
     };
-    let results = update(call, call.args().get(1), Type::Array, &window, &|meter, old| {
+    let results = update(call, call.args().get(1), Type::Array, Need::Children(&window), &|meter, old| {
         Ok(match split(old, window(old.len())) {
             [_, [], _] => (None, Reply::Nil),
             [before, element, after] => {
@@ -200,9 +224,24 @@ pub(super) fn arrpop(call: &mut Call) -> Result<Reply, Failure> {
 /// `JSON.ARRTRIM key path first last`
 pub(super) fn arrtrim(call: &mut Call) -> Result<Reply, Failure> {
     let (first, last) = (integer(&call.args()[2])?, integer(&call.args()[3])?);
-    let results = update(call, call.args().get(1), Type::Array, ALL_CHILDREN, &|_, old| {
-        let len = old.len();
-        let kept = positions(&(first..end_after(last, len) as i64), len);
+    let kept = |len| positions(&(first..end_after(last, len) as i64), len);
+    let (args, meter) = (call.args(), &mut Meter::new(call));
+    let path = meter.path(args.get(1))?;
+    let (opened, place) = locate(meter, &path, ALL_CHILDREN)?;
+    if place.target(&path) == Some(Type::Array) {
+        let (kept, mut document) = (kept(place.document.len()), place.document);
+        if kept.is_empty() {
+            replace(call, opened, document, "[]".into(), Origin::Usual)?;
+        } else {
+            document.remove(call, kept.end..document.len())?;
+            document.remove(call, 0..kept.start)?;
+            save(call, opened, document)?;
+        }
+        let all = vec![Some(Reply::length(kept.len() as u64))];
+        return Results { all, is_legacy: path.is_legacy }.reply(NO_ARRAY);
+    }
+    let results = update_at(meter, opened, place, &path, Type::Array, &|_, old| {
+        let kept = kept(old.len());
         Ok((Some(enclose(b'[', [split(old, kept.clone())[1]])), Reply::length(kept.len() as u64)))
     });
     results?.reply(NO_ARRAY)

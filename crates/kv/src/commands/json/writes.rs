@@ -3,18 +3,18 @@
 use bytes::Bytes;
 
 use super::{
-    NO_KEY,
+    NO_KEY, patch,
     rewrite::{check_depth, outermost, put_merged, remove, rewrite},
 };
 use crate::{
     Call, CommandError, Failure, Reply,
-    data::collection::{Document, Kind},
+    data::collection::{Detail, Document, Kind},
     exec::{
-        call::OpenKey,
+        call::{OpenKey, Origin},
         json::{
-            excerpt::{ALL_CHILDREN, END, Excerpt, replace},
+            excerpt::{Excerpt, replace},
             meter::Meter,
-            search::search,
+            place::{ALL_CHILDREN, END, Need, Place},
         },
     },
     redis::{
@@ -38,7 +38,7 @@ enum Mode {
 
 pub(super) fn open<'k>(call: &mut Call, key: &'k [u8]) -> Result<(OpenKey<'k>, Document), Failure> {
     let opened = call.open(key)?;
-    let document = opened.collection(Kind::Json, Document::open)?;
+    let document = opened.collection(Kind::Json, |collection| call.open_document(collection))?;
     Ok((opened, document))
 }
 
@@ -76,13 +76,18 @@ fn put(call: &mut Call, args: &[Bytes], mode: Mode) -> Result<Reply, Failure> {
     match (document.exists(), &path.steps[..], mode) {
         (false, _, Mode::Replace) | (true, [], Mode::Add) => return Ok(Reply::Nil),
         (false, [], _) | (true, [], Mode::Set | Mode::Replace) => {
-            return replace(meter, opened, &document, value).map(|()| Reply::Ok);
+            return replace(meter.call, opened, document, value, Origin::Usual).map(|()| Reply::Ok);
         }
         (false, ..) => return Err(CommandError::new("ERR new objects must be created at the root").into()),
         (true, ..) => {}
     }
-    let excerpt = Excerpt::load(meter, &document, &path, ALL_CHILDREN)?;
-    let (matches, levels) = (search(meter, excerpt.root(), &path.steps)?, depth(&value));
+    let place =
+        Place::find(meter, document, &path, if mode == Mode::Merge { ALL_CHILDREN } else { Need::Nothing })?;
+    if mode == Mode::Merge && place.target(&path).is_some() && patch::is_worthwhile(&place.document, &value) {
+        return patch::apply(meter, opened, place.document, Node::new(&value)).map(|()| Reply::Ok);
+    }
+    let excerpt = Excerpt::at(meter, place)?;
+    let (matches, levels) = (excerpt.search(meter, &path.steps)?, depth(&value));
     let text = match (mode, matches.is_empty()) {
         (Mode::Replace, _) | (Mode::Set, false) => {
             rewrite(meter, &excerpt.text, &outermost(matches), |_, _, old| {
@@ -99,7 +104,7 @@ fn put(call: &mut Call, args: &[Bytes], mode: Mode) -> Result<Reply, Failure> {
         (Mode::Add, false) => None,
         (_, true) => add_member(meter, &excerpt, &path, &value)?,
     };
-    text.map_or(Ok(Reply::Nil), |text| excerpt.save(meter, opened, document, text).map(|()| Reply::Ok))
+    text.map_or(Ok(Reply::Nil), |text| excerpt.save(meter, opened, text).map(|()| Reply::Ok))
 }
 
 /// Returns the text with a value at a singular path that has no match. `None`: it has no parent.
@@ -112,7 +117,7 @@ fn add_member(
     let [to_parent @ .., Step::Names(names)] = &path.steps[..] else {
         return Err(CommandError::new("ERR array index out of range").into());
     };
-    let mut parents = search(meter, excerpt.root(), to_parent)?;
+    let mut parents = excerpt.search(meter, to_parent)?;
     parents.retain(|parent| parent.kind() == Type::Object);
     rewrite(meter, &excerpt.text, &parents, |_, _, parent| {
         check_depth(parent, 1 + depth(value))?;
@@ -128,17 +133,18 @@ pub(super) fn del(call: &mut Call) -> Result<Reply, Failure> {
     if !document.exists() || path.steps.is_empty() {
         return call.remove_as(opened, "json.del").map(|()| Reply::Integer(document.exists().into()));
     }
-    let excerpt = Excerpt::load(meter, &document, &path, ALL_CHILDREN)?;
-    let matches = outermost(search(meter, excerpt.root(), &path.steps)?);
-    if !matches.is_empty() {
+    let excerpt = Excerpt::load(meter, document, &path, Need::Nothing)?;
+    let matches = outermost(excerpt.search(meter, &path.steps)?);
+    let count = matches.len() as u64;
+    if count > 0 {
         meter.hold(excerpt.text.len())?;
         let text = remove(&excerpt.text, &matches);
         match excerpt.is_whole() && Node::new(&text).inside().is_empty() {
             true => call.remove_as(opened, "json.del")?,
-            false => excerpt.save(meter, opened, document, text)?,
+            false => excerpt.save(meter, opened, text)?,
         }
     }
-    Ok(Reply::length(matches.len() as u64))
+    Ok(Reply::length(count))
 }
 
 /// `JSON.CLEAR key [path]`. Counts only the values that change.
@@ -149,24 +155,29 @@ pub(super) fn clear(call: &mut Call) -> Result<Reply, Failure> {
     if !document.exists() {
         return Err(NO_KEY.into());
     }
-    // One child shows that the root isn't empty.
-    let excerpt = Excerpt::load(meter, &document, &path, &|_| 0..1)?;
-    let mut matches = outermost(search(meter, excerpt.root(), &path.steps)?);
+    // One child shows that a container isn't empty.
+    let mut place = Place::find(meter, document, &path, Need::Children(&|_| 0..1))?;
+    if place.target(&path).is_some() {
+        place.detail = Detail::Names;
+    }
+    let excerpt = Excerpt::at(meter, place)?;
+    let mut matches = outermost(excerpt.search(meter, &path.steps)?);
     matches.retain(|node| match node.number() {
         Some(number) => number.to_f64() != 0.0,
         None => node.is_container() && !node.inside().is_empty(),
     });
+    let count = matches.len() as u64;
     let cleared = |node: Node| match node.kind() {
         Type::Array => "[]",
         Type::Object => "{}",
         _ => "0",
     };
     match rewrite(meter, &excerpt.text, &matches, |_, _, old| Ok(Some(cleared(old).into())))? {
-        Some(text) if path.steps.is_empty() => replace(meter, opened, &document, text)?,
-        Some(text) => excerpt.save(meter, opened, document, text)?,
+        Some(text) if path.steps.len() == excerpt.root().depth => excerpt.replace(meter, opened, text)?,
+        Some(text) => excerpt.save(meter, opened, text)?,
         None => {}
     }
-    Ok(Reply::length(matches.len() as u64))
+    Ok(Reply::length(count))
 }
 
 /// Creates a document, or appends the children of `piece` to its root. The caller guarantees that
@@ -176,9 +187,9 @@ pub(crate) fn append_entries(call: &mut Call, key: &[u8], piece: &[u8]) -> Resul
     let (path, piece) = (meter.path(None)?, meter.value(piece)?);
     let (opened, document) = open(meter.call, key)?;
     if !document.exists() {
-        return replace(meter, opened, &document, piece);
+        return replace(meter.call, opened, document, piece, Origin::Usual);
     }
-    let excerpt = Excerpt::load(meter, &document, &path, END)?;
+    let excerpt = Excerpt::load(meter, document, &path, END)?;
     let (old, new) = (excerpt.root(), Node::new(&piece));
     if !new.is_container() || old.kind() != new.kind() {
         return Err(CommandError::WRONG_TYPE.into());
@@ -187,5 +198,5 @@ pub(crate) fn append_entries(call: &mut Call, key: &[u8], piece: &[u8]) -> Resul
     if excerpt.is_whole() {
         text = meter.value(&text)?;
     }
-    excerpt.save(meter, opened, document, text)
+    excerpt.save(meter, opened, text)
 }

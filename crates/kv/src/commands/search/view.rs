@@ -15,17 +15,13 @@ use pontoon_search::{
 use crate::{
     Call, ClusterTime, Failure, VectorFormat, VisitSketch,
     data::{
-        collection::{Collection, Document, Hash, Kind},
+        collection::{Collection, Hash, Kind},
         index::DUE_LIST,
         record::Value,
     },
     exec::{
         call::index::{StoredIndex, search_failure},
-        json::{
-            excerpt::{ALL_CHILDREN, Excerpt},
-            meter::Meter,
-            search::search,
-        },
+        json::{excerpt::Excerpt, meter::Meter, place::ALL_CHILDREN},
     },
     redis::json::{Node, Number, Type, enclose, path::Path, unquote},
 };
@@ -238,7 +234,7 @@ fn load_paths(
     paths: &[Bytes],
     matches: Matches,
 ) -> Result<Vec<Option<Content>>, Failure> {
-    let (document, mut contents, mut whole) = (Document::open(collection)?, Vec::new(), None);
+    let (document, mut contents, mut whole) = (meter.call.open_document(collection)?, Vec::new(), None);
     for path in paths {
         let Some(path) = parse_path(meter.call, schema, path)? else {
             contents.push(None);
@@ -246,9 +242,9 @@ fn load_paths(
         };
         let excerpt = match whole {
             Some(excerpt) => excerpt,
-            None => Excerpt::load(meter, &document, &path, ALL_CHILDREN)?,
+            None => Excerpt::load(meter, document.clone(), &path, ALL_CHILDREN)?,
         };
-        let mut found = search(meter, excerpt.root(), &path.steps)?;
+        let mut found = excerpt.search(meter, &path.steps)?;
         if matches == Matches::First {
             found.truncate(1);
         }

@@ -35,9 +35,10 @@ pub(super) struct Check<'a> {
     seen_bytes: u64,
     /// XOR of the hashes of the expiry index keys expected for the fields seen so far.
     pub(super) expiries: u64,
-    /// Tests the value of each entry.
-    pub(super) is_valid_value: fn(&[u8]) -> bool,
 }
+
+/// Callback for the key and the value of each entry, which may check further trees.
+type Visit<'v> = &'v mut dyn FnMut(&mut Check, &[u8], &Bytes) -> Result<(), StoreError>;
 
 /// Progress through the entries of one tree.
 struct Walk<'v> {
@@ -46,12 +47,13 @@ struct Walk<'v> {
     last: Option<(Bytes, Bytes)>,
     /// Keys of the children that have begun since the last entry.
     bounds: Vec<Bytes>,
-    visit: &'v mut dyn FnMut(&[u8]),
+    is_wide: bool,
+    visit: Visit<'v>,
 }
 
 impl<'a> Check<'a> {
     pub(super) fn new(reader: &'a dyn Reader, pages: &'a Pages) -> Check<'a> {
-        Check { reader, pages, seen: BTreeSet::new(), seen_bytes: 0, expiries: 0, is_valid_value: |_| true }
+        Check { reader, pages, seen: BTreeSet::new(), seen_bytes: 0, expiries: 0 }
     }
 
     /// Checks a tree, visits its keys, and returns the number of its entries.
@@ -61,10 +63,24 @@ impl<'a> Check<'a> {
         order: Order,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Result<u64, StoreError> {
+        self.entries(root, order, false, &mut |_, key, _| {
+            visit(key);
+            Ok(())
+        })
+    }
+
+    /// Like [`Check::tree`], but also visits the values, and accepts a wide tree.
+    pub(super) fn entries(
+        &mut self,
+        root: &Bytes,
+        order: Order,
+        is_wide: bool,
+        visit: Visit,
+    ) -> Result<u64, StoreError> {
         let node = Node::of_root(root)?;
         let is_unsorted = order == Order::KeysOrInsertion && node.height == 0;
         let root = if is_unsorted { page::sorted(root)?.into() } else { root.clone() };
-        self.page(&root, node, &mut Walk { order, last: None, bounds: Vec::new(), visit })?;
+        self.page(&root, node, &mut Walk { order, last: None, bounds: Vec::new(), is_wide, visit })?;
         Ok(node.len)
     }
 
@@ -92,7 +108,8 @@ impl<'a> Check<'a> {
         node.check_height(page)?;
         let items = node.items(page)?;
         let may_be_large = node.number == Node::ROOT && walk.order == Order::KeysOrInsertion;
-        let is_too_large = page::overflows(page.len()) && !(may_be_large && page::is_compact_leaf(page));
+        let is_too_large = page::overflows_in(walk.is_wide, node.height, page.len())
+            && !(may_be_large && page::is_compact_leaf(page));
         if is_too_large || items.is_empty() && node.height > 0 {
             return Err(corrupt("a page", "its size is wrong"));
         }
@@ -115,9 +132,7 @@ impl<'a> Check<'a> {
         let entry = item.entry(|part| page.slice_ref(part))?;
         self.expiries ^= entry.expiry.map_or(0, |expiry| xxh3_64(&index_key(expiry, item.key)));
         let value = read_value(entry.value, |number| self.record(number))?;
-        if !(self.is_valid_value)(&value) {
-            return Err(corrupt("an entry", "its value is malformed"));
-        }
+        (walk.visit)(self, item.key, &value)?;
         let may_repeat = |key: &[u8]| match walk.order {
             Order::Positions => key.is_empty(),
             Order::KeysAndValues => key.len() == KEY_BYTES_MAX,
@@ -135,7 +150,6 @@ impl<'a> Check<'a> {
         if !is_in_order || !walk.bounds.drain(..).all(is_bound) {
             return Err(corrupt("a page", "its entries are not in order"));
         }
-        (walk.visit)(item.key);
         walk.last = Some(next);
         Ok(())
     }

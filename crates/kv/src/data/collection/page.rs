@@ -34,6 +34,12 @@ const HEADER_BYTES: usize = 3;
 // A change adds one item to a page. If no item exceeds half of a page, one split is enough.
 const _: () = assert!(2 * (HEADER_BYTES + KEY_BYTES_MAX + SHORT_BYTES_MAX) <= PAGE_BYTES);
 
+/// [`PAGE_BYTES`] and [`SHORT_BYTES_MAX`] for the leaves of a *wide* tree. Documents are often read
+/// or replaced whole, so they should have no more records than a string of the same length.
+pub(super) const WIDE_PAGE_BYTES: usize = 4095;
+pub(super) const WIDE_SHORT_BYTES_MAX: usize = 1792;
+const _: () = assert!(2 * (HEADER_BYTES + KEY_BYTES_MAX + WIDE_SHORT_BYTES_MAX) <= WIDE_PAGE_BYTES);
+
 /// Size of the hash at the start of a key. Only some trees have such keys, for example the trees of
 /// hashes and sets.
 pub(super) const HASH_BYTES: usize = 4;
@@ -328,6 +334,12 @@ pub(super) fn overflows(page_bytes: usize) -> bool {
     page_bytes > HEIGHT_BYTES + PAGE_BYTES
 }
 
+/// Like [`overflows`], for a page of this height in a tree that may be wide.
+#[inline]
+pub(super) fn overflows_in(is_wide: bool, height: u8, page_bytes: usize) -> bool {
+    overflows(page_bytes) && (!is_wide || height > 0 || page_bytes > HEIGHT_BYTES + WIDE_PAGE_BYTES)
+}
+
 /// Whether a leaf may be the root of a hash or set, however many bytes it has.
 pub(super) fn is_compact_leaf(page: &[u8]) -> bool {
     let fits = |item: Item| {
@@ -358,7 +370,8 @@ pub(super) fn sorted(leaf: &[u8]) -> Result<Vec<u8>, Fault> {
 ///
 /// A new entry at an end of the tree gets a page of its own. So repeated pushes at one end leave
 /// full pages behind.
-pub(super) fn split(page: &[u8], edge: Edge) -> Result<[Part; 2], Fault> {
+pub(super) fn split(page: &[u8], edge: Edge, is_wide: bool) -> Result<[Part; 2], Fault> {
+    let overflows = |bytes| overflows_in(is_wide, page[0], bytes);
     let best = match edge {
         Edge::First => 0,
         Edge::Last => page.len(),

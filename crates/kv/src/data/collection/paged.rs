@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use super::{
     Records,
+    document::{copy_entry, is_split},
     page::{self, Node, Value},
     pages::Pages,
 };
@@ -61,7 +62,17 @@ impl Copier {
 
     /// Copies a tree, and returns its new root page.
     pub(super) fn tree(&mut self, records: &mut impl Records, root: &[u8]) -> Result<Bytes, Failure> {
-        self.page(records, Node::of_root(root)?, root).map(Bytes::from)
+        self.page(records, Node::of_root(root)?, root, None).map(Bytes::from)
+    }
+
+    /// Like [`Copier::tree`], for a JSON container at this depth. Includes nested trees.
+    pub(super) fn container(
+        &mut self,
+        records: &mut impl Records,
+        root: &[u8],
+        depth: usize,
+    ) -> Result<Bytes, Failure> {
+        self.page(records, Node::of_root(root)?, root, Some(depth)).map(Bytes::from)
     }
 
     pub(super) fn finish(self) -> Pages {
@@ -69,7 +80,13 @@ impl Copier {
     }
 
     /// Copies the pages below a page. Returns that page with their new numbers.
-    fn page(&mut self, records: &mut impl Records, node: Node, page: &[u8]) -> Result<Vec<u8>, Failure> {
+    fn page(
+        &mut self,
+        records: &mut impl Records,
+        node: Node,
+        page: &[u8],
+        json_depth: Option<usize>,
+    ) -> Result<Vec<u8>, Failure> {
         node.check_height(page)?;
         let mut copy = Vec::with_capacity(page.len());
         copy.push(node.height);
@@ -77,15 +94,26 @@ impl Copier {
             if node.height > 0 {
                 let child = node.child(&item, start)?;
                 let below = Bytes::from(self.from.read_page(records, child.number)?);
-                let below = self.page(records, child, &below)?;
+                let below = self.page(records, child, &below, json_depth)?;
                 page::put_child(&mut copy, item.key, self.to.store(records, below)?, child.len);
                 continue;
             }
             // The key and a short value stay in the item, so the entry needs no copy of them.
             let entry = item.entry(|_| Bytes::new())?;
             if let Value::Long { .. } = entry.value {
-                let value = self.from.read_value(records, entry.value.clone())?;
+                let mut value = self.from.read_value(records, entry.value.clone())?;
+                if let Some(depth) = json_depth
+                    && is_split(&value)
+                {
+                    value = copy_entry(records, self, &value, depth + 1)?.into();
+                }
                 page::put_stored(&mut copy, item.key, &self.to.store_value(records, value)?, entry.expiry);
+            } else if let Some(depth) = json_depth
+                && let Ok(value) = item.short_value()
+                && is_split(value)
+            {
+                let value = copy_entry(records, self, &Bytes::copy_from_slice(value), depth + 1)?;
+                page::put_short(&mut copy, item.key, &value, None);
             } else {
                 copy.extend_from_slice(&page[item.range]);
             }

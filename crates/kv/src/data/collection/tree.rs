@@ -7,6 +7,7 @@ mod build;
 mod compare;
 mod cursor;
 mod edit;
+mod leaves;
 mod prefetch;
 
 use std::ops::{Deref, Range};
@@ -20,7 +21,7 @@ use super::{
     page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Item, Node, Value, items},
     pages::Pages,
 };
-use crate::{Failure, store::layout::corrupt};
+use crate::{Failure, StoreError, store::layout::corrupt};
 
 /// Work of searching the root page, as a number of elements. Other pages count as records.
 const SEARCH_ELEMENTS: u64 = 4;
@@ -51,7 +52,7 @@ enum Walk<'k> {
 ///
 /// Even if pages are corrupt, no method returns a position above the length, and none misses an
 /// entry at a lower position without an error.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Tree {
     /// The root page. It's never empty.
     root: Root,
@@ -59,9 +60,11 @@ pub(super) struct Tree {
     /// Whether the root is sorted even while it's the only page. If not, a single page keeps the
     /// order of insertion, as small hashes do in Redis, and may be larger if it's compact.
     sorts_root: bool,
+    /// Whether leaves may grow to [`WIDE_PAGE_BYTES`](super::page::WIDE_PAGE_BYTES).
+    is_wide: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Root {
     /// A slice of the head record. No entry may share it, because a reply would then keep the
     /// memory of a whole batch in use.
@@ -80,11 +83,26 @@ pub(super) struct Located {
 
 impl Tree {
     pub(super) fn open(root: &Bytes, sorts_root: bool) -> Result<Tree, Failure> {
-        Ok(Tree { len: Node::of_root(root)?.len, root: Root::Stored(root.clone()), sorts_root })
+        Ok(Tree {
+            len: Node::of_root(root)?.len,
+            root: Root::Stored(root.clone()),
+            sorts_root,
+            is_wide: false,
+        })
+    }
+
+    /// Opens a tree whose root is sorted. Any such tree can become wide, but not the reverse.
+    pub(super) fn open_sorted(root: &Bytes, is_wide: bool) -> Result<Tree, StoreError> {
+        Ok(Tree {
+            len: Node::of_root(root)?.len,
+            root: Root::Stored(root.clone()),
+            sorts_root: true,
+            is_wide,
+        })
     }
 
     pub(super) fn empty(sorts_root: bool) -> Tree {
-        Tree { root: Root::EMPTY, len: 0, sorts_root }
+        Tree { root: Root::EMPTY, len: 0, sorts_root, is_wide: false }
     }
 
     /// Returns the root page, for the head record.
@@ -153,6 +171,18 @@ impl Tree {
     ) -> Result<Entry, Failure> {
         let entry = self.get(records, pages, At::Entry(number))?;
         Ok(entry.ok_or_else(|| corrupt("a collection", format_args!("element {number} is missing")))?)
+    }
+
+    /// Returns the position and the value of an entry that must exist.
+    pub(super) fn expect(
+        &self,
+        records: &mut impl Records,
+        pages: &Pages,
+        at: At,
+    ) -> Result<(u64, Value), Failure> {
+        let (position, found) =
+            self.search(records, pages, at, |_, item| item.contents(Bytes::copy_from_slice))?;
+        Ok((position, found.ok_or_else(|| corrupt("a collection", "an entry is missing"))??.value))
     }
 
     /// Number of entries before a key. The tree must be sorted.

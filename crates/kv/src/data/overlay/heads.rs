@@ -245,6 +245,11 @@ impl Overlay<'_> {
         self.ledger.get(self.store, database, self.savepoints.len())
     }
 
+    /// The counts of a database without the changes of the running request.
+    pub(crate) fn counts_before_request(&self, database: Database) -> Result<Counts, StoreError> {
+        self.ledger.get(self.store, database, 0)
+    }
+
     /// Finds a database that has grown since the innermost savepoint, although it was full then.
     pub(crate) fn grown_while(
         &self,

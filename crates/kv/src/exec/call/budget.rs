@@ -59,6 +59,8 @@ pub(crate) struct Budget {
     uncounted_elements: u64,
     /// Size of the records of which the command may have kept slices.
     shared_bytes: usize,
+    /// Estimated memory of the JSON values that the request has converted to the nested layout.
+    pub(super) converted_bytes: u64,
     /// Position at which the command's last scan was stopped.
     pub(super) scanned: Option<(Database, ScanPosition)>,
     /// Number of random seeds that a read has used so far.
@@ -101,6 +103,7 @@ impl Budget {
             reported_steps: 0,
             uncounted_elements: 0,
             shared_bytes: 0,
+            converted_bytes: 0,
             scanned: None,
             seeds: 0,
             is_undecided: false,

@@ -66,13 +66,17 @@ impl<'c, 'a, 's> Meter<'c, 'a, 's> {
 
     /// Appends to a vector, and counts its growth.
     pub(crate) fn extend<T: Priced>(&mut self, all: &mut Vec<T>, more: &[T]) -> Result<(), Failure> {
-        let len = all.len() + more.len();
+        self.reserve(all, more.len()).map(|()| all.extend_from_slice(more))
+    }
+
+    /// Makes room for more elements in a vector, and counts its growth.
+    pub(crate) fn reserve<T: Priced>(&mut self, all: &mut Vec<T>, more: usize) -> Result<(), Failure> {
+        let len = all.len() + more;
         if len > all.capacity() {
             let capacity = (len + 2).max(all.len() / 2 * 3);
             self.hold((capacity - all.capacity()) * T::BYTES)?;
             all.reserve_exact(capacity - all.len());
         }
-        all.extend_from_slice(more);
         Ok(())
     }
 

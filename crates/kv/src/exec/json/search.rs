@@ -70,7 +70,8 @@ impl<'t> Search<'t> {
                 }
             }
             (Step::Indexes(indexes), Type::Array) => {
-                let len = node.len();
+                // Counting the elements takes a pass over all of them.
+                let len = if indexes.iter().any(|index| *index < 0) { node.len() } else { 0 };
                 for index in indexes {
                     let at = position(*index, len).and_then(|at| at.checked_sub(node.omitted.0));
                     self.follow_child(meter, node, at.and_then(|at| node.children().nth(at)), rest)?;

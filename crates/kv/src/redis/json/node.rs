@@ -1,6 +1,8 @@
 //! Navigation within canonical text. Other input gives meaningless results, but never panics.
 
-use std::{borrow::Cow, iter};
+use std::{borrow::Cow, iter, ops::Range};
+
+use super::DEPTH_MAX;
 
 /// A value inside canonical text.
 #[derive(Debug, Clone, Copy)]
@@ -13,8 +15,8 @@ pub struct Node<'t> {
     pub(crate) offset: usize,
     /// Number of arrays and objects around the value.
     pub(crate) depth: usize,
-    /// Number of children that the text omits at its start, and at its end. Only the root of a
-    /// large document omits any.
+    /// Number of children that the text omits at its start, and at its end. Only the root of an
+    /// excerpt omits any.
     pub(crate) omitted: (usize, usize),
 }
 
@@ -93,7 +95,7 @@ impl<'t> Node<'t> {
         let has_names = self.kind() == Type::Object;
         iter::from_fn(move || {
             rest.first()?;
-            let label_len = if has_names { rest.len().min(string_len(rest) + 1) } else { 0 };
+            let label_len = if has_names { label_len(rest) } else { 0 };
             let entry = &rest[..label_len + value_len(&rest[label_len..])];
             let offset = self.end() - 1 - rest.len();
             rest = rest.get(entry.len() + 1..).unwrap_or_default();
@@ -181,6 +183,33 @@ pub(crate) fn value_len(text: &[u8]) -> usize {
 /// Number of levels of arrays and objects in a value.
 pub(crate) fn depth(text: &[u8]) -> usize {
     measure(text).1
+}
+
+/// Length of the name and the colon with which a member's text begins.
+pub(crate) fn label_len(member: &[u8]) -> usize {
+    member.len().min(string_len(member) + 1)
+}
+
+/// Finds the arrays and objects of more than `bytes_max` bytes, in the order of their starts.
+pub(crate) fn long_containers(text: &[u8], bytes_max: usize) -> Vec<Range<usize>> {
+    let (mut at, mut starts, mut found) = (0, Vec::new(), Vec::new());
+    while at < text.len() && starts.len() <= DEPTH_MAX {
+        match text[at] {
+            b'"' => at += string_len(&text[at..]) - 1,
+            b'[' | b'{' => starts.push(at),
+            b']' | b'}' => {
+                if let Some(start) = starts.pop()
+                    && at - start >= bytes_max
+                {
+                    found.push(start..at + 1);
+                }
+            }
+            _ => {}
+        }
+        at += 1;
+    }
+    found.sort_unstable_by_key(|range| range.start);
+    found
 }
 
 #[inline]

@@ -107,11 +107,18 @@ impl Path {
 
     /// Whether each step is one name or one index.
     pub(crate) fn is_singular(&self) -> bool {
-        self.steps.iter().all(|step| match step {
+        self.steps.iter().all(Step::is_singular)
+    }
+}
+
+impl Step {
+    /// Whether the step is one name or one index.
+    pub(crate) fn is_singular(&self) -> bool {
+        match self {
             Step::Names(names) => names.len() == 1,
             Step::Indexes(indexes) => indexes.len() == 1,
             _ => false,
-        })
+        }
     }
 }
 

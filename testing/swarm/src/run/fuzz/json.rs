@@ -2,29 +2,35 @@
 
 use std::sync::LazyLock;
 
-use pontoon_kv::{Command, Database, Reply};
+use pontoon_kv::{Command, Database, Reply, fuzz::with_split_threshold};
 
 use super::{Tally, check, finish, is_over_budget, language::Language, parse, start_with_low_budget};
 use crate::{Rng, Run};
 
 static LANGUAGE: LazyLock<Language> = LazyLock::new(|| Language::parse(include_str!("json.txt")));
 
+/// Lengths above which the second copy of a document is split. The input's last byte picks one.
+const THRESHOLDS: [usize; 4] = [0, 6, 20, 60];
+
 /// Executes JSON commands on two copies of a document, which are in different databases.
 ///
 /// - Exactly the texts that `serde_json` accepts are documents, and they keep their values.
-/// - A document in its head record behaves like one with an entry for each child of its root.
+/// - A document in its head record behaves like one that is split at any depth.
 pub fn json(data: &[u8]) -> Tally {
-    let (run, rng) = (&mut start_with_low_budget(), &mut Rng::with_choices(data));
     let databases = [Database::FIRST, Database::new(1).expect("there are 16")];
+    let threshold = THRESHOLDS[data.last().map_or(0, |byte| usize::from(*byte) % THRESHOLDS.len())];
+    with_split_threshold(databases[1], threshold, || compare(data, databases))
+}
+
+fn compare(data: &[u8], databases: [Database; 2]) -> Tally {
+    let (run, rng) = (&mut start_with_low_budget(), &mut Rng::with_choices(data));
     let (mut tally, mut has_document) = (Tally::default(), false);
     while rng.has_choices() && !run.is_over() {
         if !has_document || rng.one_in(8) {
-            let reply = store(run, &LANGUAGE.words("document", rng).concat());
-            tally.count(&reply);
-            has_document = reply == Reply::Ok;
-            if has_document {
-                copy_with_entries(run, databases[1]);
-            }
+            let document = LANGUAGE.words("document", rng).concat();
+            let replies = databases.map(|database| store(run, database, &document));
+            tally.count(&replies[0]);
+            has_document = replies == [Reply::Ok, Reply::Ok];
             continue;
         }
         let words = LANGUAGE.words("command", rng);
@@ -50,30 +56,16 @@ pub fn json(data: &[u8]) -> Tally {
     tally
 }
 
-fn store(run: &mut Run, document: &[u8]) -> Reply {
+fn store(run: &mut Run, database: Database, document: &[u8]) -> Reply {
     let parsed = |text: &[u8]| serde_json::from_slice::<serde_json::Value>(text).ok();
-    let reply = check(run, &parse(Database::FIRST, &[b"JSON.SET", b"k", b"$", document]), Run::write);
+    let reply = check(run, &parse(database, &[b"JSON.SET", b"k", b"$", document]), Run::write);
     if reply == Reply::Ok {
-        let Reply::Bytes(text) = get(run, Database::FIRST) else { panic!("the document is missing") };
+        let Reply::Bytes(text) = get(run, database) else { panic!("the document is missing") };
         assert_eq!(parsed(&text).expect("the text is JSON"), parsed(document).expect("the input is JSON"));
     } else if !is_over_budget(&reply) {
         assert_eq!(parsed(document), None, "{reply:?}");
     }
     reply
-}
-
-/// Copies the document, and pads the copy for a moment, since it keeps its entries when it shrinks.
-fn copy_with_entries(run: &mut Run, to: Database) {
-    let (number, padding) = (to.number().to_string(), format!("\"{}\"", "x".repeat(5_000)));
-    run.write(&parse(Database::FIRST, &[b"COPY", b"k", b"k", b"DB", number.as_bytes(), b"REPLACE"]));
-    let Reply::Bytes(text) = get(run, to) else { panic!("the copy is missing") };
-    let mut write = |words: &[&[u8]]| run.write(&parse(to, words));
-    if text.starts_with(b"[") {
-        write(&[b"JSON.ARRAPPEND", b"k", b"$", padding.as_bytes()]);
-        write(&[b"JSON.ARRPOP", b"k", b"$"]);
-    } else if text != "{}" && write(&[b"JSON.SET", b"k", b"$.pad", padding.as_bytes(), b"NX"]) == Reply::Ok {
-        write(&[b"JSON.DEL", b"k", b"$.pad"]);
-    }
 }
 
 fn get(run: &mut Run, database: Database) -> Reply {

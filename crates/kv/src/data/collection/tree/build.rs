@@ -11,7 +11,7 @@ use crate::{
     ClusterTime, Failure,
     data::collection::{
         Records,
-        page::{self, EMPTY_LEAF, Item, Part},
+        page::{self, EMPTY_LEAF, Item, Part, Value},
         pages::Pages,
     },
 };
@@ -32,6 +32,7 @@ pub(in crate::data::collection) struct Builder {
     /// An inner page of any size, with the leaves that are stored.
     parent: Vec<u8>,
     len: u64,
+    is_wide: bool,
 }
 
 /// Buffers and sorts entries with distinct keys.
@@ -45,12 +46,16 @@ pub(in crate::data::collection) struct Sorter {
 
 impl Default for Builder {
     fn default() -> Builder {
-        let leaf = Part { key: Vec::new(), page: EMPTY_LEAF.to_vec(), len: 0 };
-        Builder { leaf, last: 0, parent: Vec::new(), len: 0 }
+        Builder::new(false)
     }
 }
 
 impl Builder {
+    pub(in crate::data::collection) fn new(is_wide: bool) -> Builder {
+        let leaf = Part { key: Vec::new(), page: EMPTY_LEAF.to_vec(), len: 0 };
+        Builder { leaf, last: 0, parent: Vec::new(), len: 0, is_wide }
+    }
+
     pub(in crate::data::collection) fn push(
         &mut self,
         records: &mut impl Records,
@@ -59,7 +64,24 @@ impl Builder {
         value: &[u8],
     ) -> Result<(), Failure> {
         let start = self.leaf.page.len();
-        pages.put_entry(records, &mut self.leaf.page, key, value)?;
+        if self.is_wide && value.len() <= page::WIDE_SHORT_BYTES_MAX {
+            page::put_short(&mut self.leaf.page, key, value, None);
+        } else {
+            pages.put_entry(records, &mut self.leaf.page, key, value)?;
+        }
+        self.on_item(records, pages, start)
+    }
+
+    /// Like [`Builder::push`], for a value from another tree with the same pages.
+    pub(in crate::data::collection) fn push_stored(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        key: &[u8],
+        value: &Value,
+    ) -> Result<(), Failure> {
+        let start = self.leaf.page.len();
+        page::put_stored(&mut self.leaf.page, key, value, None);
         self.on_item(records, pages, start)
     }
 
@@ -68,14 +90,13 @@ impl Builder {
         records: &mut impl Records,
         pages: &mut Pages,
     ) -> Result<Tree, Failure> {
-        let root = match self.parent.is_empty() {
-            true => self.leaf.page,
-            false => {
-                self.leaf.page.shrink_to_fit();
-                pages.store_all(records, self.parent, [self.leaf])?
-            }
-        };
-        Tree::of_page(records, pages, root, self.len, true)
+        let Builder { len, is_wide, .. } = self;
+        if self.parent.is_empty() {
+            return Ok(Tree { root: Root::Changed(self.leaf.page), len, sorts_root: true, is_wide });
+        }
+        self.leaf.page.shrink_to_fit();
+        let root = pages.store_all(records, self.parent, [self.leaf])?;
+        Ok(Tree { is_wide, ..Tree::of_page(records, pages, root, len, true)? })
     }
 
     /// Counts the item that was appended at `start`. If it doesn't fit, it begins the next leaf.
@@ -86,7 +107,7 @@ impl Builder {
         start: usize,
     ) -> Result<(), Failure> {
         let page = &mut self.leaf.page;
-        if page::overflows(page.len()) {
+        if page::overflows_in(self.is_wide, 0, page.len()) {
             if self.parent.is_empty() {
                 self.parent = page::parent_of(page)?;
             }
@@ -144,7 +165,12 @@ impl Sorter {
     ) -> Result<Option<Tree>, Failure> {
         if !sorts_root && (!page::overflows(self.leaf.len()) || page::is_compact_leaf(&self.leaf)) {
             let is_unique = self.visit(records, |_, _| Ok(()))?;
-            return Ok(is_unique.then(|| Tree { root: Root::Changed(self.leaf), len: self.len, sorts_root }));
+            return Ok(is_unique.then(|| Tree {
+                root: Root::Changed(self.leaf),
+                len: self.len,
+                sorts_root,
+                is_wide: false,
+            }));
         }
         let mut builder = Builder::default();
         if !self.append_to(records, pages, &mut builder)? {

@@ -59,7 +59,7 @@ impl Tree {
                 root = pages.store_all(records, page::parent_of(&root)?, page::fill(&root)?)?;
             }
         }
-        Ok(Tree { root: Root::Changed(root), len, sorts_root })
+        Ok(Tree { root: Root::Changed(root), len, sorts_root, is_wide: false })
     }
 
     /// Replaces the entry at this place, or inserts one. Returns whether an entry was replaced.
@@ -74,6 +74,23 @@ impl Tree {
         let mut item = page::item_buffer(key, value.len());
         pages.put_entry(records, &mut item, key, value)?;
         Ok(self.edit(records, pages, at, &item)?.is_some())
+    }
+
+    /// Like [`Tree::put`], but keeps a longer value in its leaf if the tree is wide.
+    pub(in crate::data::collection) fn put_wide(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        at: At,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(), Failure> {
+        if !self.is_wide || value.len() > page::WIDE_SHORT_BYTES_MAX {
+            return self.put(records, pages, at, key, value).map(drop);
+        }
+        let mut item = Vec::new();
+        page::put_short(&mut item, key, value, None);
+        self.edit(records, pages, at, &item).map(drop)
     }
 
     /// Removes the entry at this place, and returns its value.
@@ -150,7 +167,7 @@ impl Tree {
         if node.height > 0 {
             let (child, item) = node.descend(&page, at)?;
             let (old, changed) = self.edit_below(records, pages, child, at, new)?;
-            let changed = changed.filter(|below| below.len != child.len || page::overflows(below.bytes));
+            let changed = changed.filter(|below| below.len != child.len || self.overflows(child, *below));
             let changed = changed.map(|below| self.update(records, pages, node, child, item, below));
             return Ok((old, changed.transpose()?));
         }
@@ -224,8 +241,8 @@ impl Tree {
     ) -> Result<Changed, Failure> {
         // The splice replaces the child's count, and adds or removes the item after it.
         let (mut range, mut len, mut next) = (item.end - LEN_BYTES..item.end, below.len, Vec::new());
-        if page::overflows(below.bytes) {
-            let [left, right] = page::split(&self.read(records, pages, child)?, below.edge)?;
+        if self.overflows(child, below) {
+            let [left, right] = page::split(&self.read(records, pages, child)?, below.edge, self.is_wide)?;
             self.splice(records, pages, child, left.page.len()..below.bytes, &[])?;
             (len, next) = (left.len, pages.store_all(records, next, [right])?);
         } else if (1..child.len).contains(&len) && below.bytes < PAGE_BYTES / 4 {
@@ -290,12 +307,13 @@ impl Tree {
         changed: Changed,
     ) -> Result<(), Failure> {
         self.len = changed.len;
+        let overflows = self.overflows(self.root(), changed);
         if changed.len == 0 {
             self.root = Root::EMPTY;
-        } else if page::overflows(changed.bytes) && self.is_sorted() {
-            let parts = page::split(&self.root, changed.edge)?;
+        } else if overflows && self.is_sorted() {
+            let parts = page::split(&self.root, changed.edge, self.is_wide)?;
             self.root = Root::Changed(pages.store_all(records, page::parent_of(&self.root)?, parts)?);
-        } else if page::overflows(changed.bytes) && !page::is_compact_leaf(&self.root) {
+        } else if overflows && !page::is_compact_leaf(&self.root) {
             *self = Tree::of_page(records, pages, self.root.to_vec(), self.len, false)?;
         }
         while !self.is_single() {
@@ -312,6 +330,11 @@ impl Tree {
             self.root = Root::Changed(page);
         }
         Ok(())
+    }
+
+    #[inline]
+    fn overflows(&self, node: Node, changed: Changed) -> bool {
+        page::overflows_in(self.is_wide, node.height, changed.bytes)
     }
 
     /// Replaces a part of a page, and returns the page's new size.

@@ -8,14 +8,10 @@ use super::{StoredIndex, search_failure};
 use crate::{
     Call, ClusterTime, Corruption, Failure, StoreError,
     data::{
-        collection::{Collection, Document, Hash, Kind},
+        collection::{Collection, Hash, Kind},
         record::{self, Head},
     },
-    exec::json::{
-        excerpt::{ALL_CHILDREN, Excerpt},
-        meter::Meter,
-        search::search,
-    },
+    exec::json::{excerpt::Excerpt, meter::Meter, place::ALL_CHILDREN},
     redis::json::{Node, Type, unquote},
 };
 
@@ -133,14 +129,14 @@ impl StoredIndex {
     }
 
     fn json_values(&self, call: &mut Call, collection: &Collection) -> Result<Vec<Value<'static>>, Failure> {
-        let (document, meter) = (Document::open(collection)?, &mut Meter::new(call));
+        let (document, meter) = (call.open_document(collection)?, &mut Meter::new(call));
         let (mut values, mut previous) = (Vec::new(), None::<Excerpt>);
         for path in self.definition.paths.iter() {
             let excerpt = match previous {
                 Some(whole) => whole,
-                None => Excerpt::load(meter, &document, path, ALL_CHILDREN)?,
+                None => Excerpt::load(meter, document.clone(), path, ALL_CHILDREN)?,
             };
-            values.push(match search(meter, excerpt.root(), &path.steps)?[..] {
+            values.push(match excerpt.search(meter, &path.steps)?[..] {
                 [] => Value::Missing,
                 [only] => convert(meter, only, 0)?,
                 ref all => {

@@ -121,7 +121,8 @@ impl StoredIndex {
             return self.replace_document(call, store_key, old, None);
         };
         let bytes = document_bytes(&head);
-        let adds_data = call.spec().has(DENYOOM) && bytes >= *old_bytes;
+        // A conversion makes a document larger, even if its text has shrunk.
+        let adds_data = call.spec().has(DENYOOM) && bytes >= *old_bytes && call.budget.converted_bytes == 0;
         let may_exceed_budget = match old.map(|old| old.status) {
             Some(Status::OverBudget) => true,
             Some(Status::Indexed) if !call.is_imported() => false,

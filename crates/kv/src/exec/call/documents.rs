@@ -1,0 +1,135 @@
+//! Chooses the layout in which a command stores JSON, so that the layout never causes a refusal.
+//!
+//! Splitting takes extra space, so it's skipped if the disks or the database are short of room.
+//! *Converting* a value that was stored unsplit is work that the client hasn't asked for, so it has
+//! an allowance of its own, on top of the request's budget.
+
+use std::mem;
+
+use bytes::Bytes;
+
+use super::Call;
+use crate::{
+    Failure, FeatureLevel,
+    data::collection::{Collection, Document, Kind, Layout, Style},
+    store::layout::CHUNK_BYTES,
+};
+
+/// A split value takes up to this many times the length of its text, if its members are tiny.
+const GROWTH_MAX: u64 = 4;
+/// A request may spend one part in this many of `write-memory-max` on conversions. By default, that
+/// covers an entry of `value-bytes-max`.
+const ALLOWANCE_PARTS: u64 = 8;
+/// Memory for indexing a member: its share of the index, and its entry in a leaf of level 1.
+const INDEX_BYTES: u64 = 48;
+const ENTRY_BYTES: u64 = 260;
+
+/// Whether a text includes values that were stored unsplit, although they are large.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Usual,
+    Unsplit,
+}
+
+#[cfg(feature = "fuzz")]
+thread_local! {
+    /// See `fuzz::with_split_threshold`.
+    pub(crate) static SPLIT_THRESHOLD: std::cell::Cell<Option<(crate::Database, usize)>> =
+        const { std::cell::Cell::new(None) };
+}
+
+impl Call<'_, '_> {
+    /// Looks up a document, to read it.
+    pub(crate) fn document(&mut self, key: &[u8]) -> Result<Document, Failure> {
+        let collection = self.collection(key, Kind::Json)?;
+        self.open_document(&collection)
+    }
+
+    pub(crate) fn open_document(&self, collection: &Collection) -> Result<Document, Failure> {
+        Document::open(collection, self.layout())
+    }
+
+    /// Stores a new document, which the caller must save.
+    pub(crate) fn build_document(&mut self, text: Bytes, origin: Origin) -> Result<Collection, Failure> {
+        self.store_json(text.len(), origin, |call, layout| Ok(Document::build(call, text, layout)?.close()))
+    }
+
+    /// Calls `store` with the layout for texts of this total length.
+    pub(crate) fn store_json<T>(
+        &mut self,
+        text_bytes: usize,
+        origin: Origin,
+        store: impl FnOnce(&mut Self, Layout) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let (layout, bytes) = (self.layout(), text_bytes as u64 * GROWTH_MAX);
+        match origin {
+            _ if layout.style == Style::Level1 => store(self, layout),
+            Origin::Usual if self.has_room_for(bytes)? => store(self, layout),
+            Origin::Unsplit if self.may_convert(bytes)? => self.convert(bytes, |call| store(call, layout)),
+            _ => store(self, Layout { style: Style::Flat, ..layout }),
+        }
+    }
+
+    /// Finishes the changes to a document, which the caller must save.
+    pub(crate) fn close_document(&mut self, mut document: Document) -> Result<Collection, Failure> {
+        while document.depth() > 0 {
+            document.leave(self)?;
+        }
+        if document.lacks_index() && document.layout().style != Style::Level1 {
+            let members = document.len() as u64;
+            let bytes = members * INDEX_BYTES + document.bytes().min(members * ENTRY_BYTES);
+            if self.may_convert(bytes)? {
+                self.convert(bytes, |call| document.add_index(call))?;
+            }
+        }
+        Ok(document.close())
+    }
+
+    fn layout(&self) -> Layout {
+        let style = if self.level() > FeatureLevel::FIRST { Style::Nested } else { Style::Level1 };
+        #[cfg(feature = "fuzz")]
+        if let Some((database, text_bytes_max)) = SPLIT_THRESHOLD.get()
+            && database == self.database()
+        {
+            return Layout { text_bytes_max, style };
+        }
+        Layout { text_bytes_max: CHUNK_BYTES, style }
+    }
+
+    /// Whether the database can grow by this much without becoming full. Room that the request has
+    /// made itself doesn't count, because a request that began in a full database must not grow it.
+    fn has_room_for(&mut self, bytes: u64) -> Result<bool, Failure> {
+        let (database, limits, state) = (self.database(), self.limits, self.log());
+        if state.entry.disks_full() || limits.quotas.of(database).bytes_max == 0 {
+            return Ok(!state.entry.disks_full());
+        }
+        Ok([state.counts_before_request(database)?, state.counts(database)?].into_iter().all(|mut counts| {
+            counts.bytes = counts.bytes.saturating_add(bytes);
+            counts.persistent_bytes = counts.persistent_bytes.saturating_add(bytes);
+            !counts.is_full(database, limits, false)
+        }))
+    }
+
+    /// A request with a reduced step limit converts nothing, because that limit can't be extended.
+    fn may_convert(&mut self, bytes: u64) -> Result<bool, Failure> {
+        Ok(self.budget.trial_steps.is_none()
+            && self.budget.converted_bytes + bytes <= self.limits.write_memory_max / ALLOWANCE_PARTS
+            && self.has_room_for(bytes)?)
+    }
+
+    /// Runs `work`, and extends the request's budget by the steps and the memory that it takes.
+    fn convert<T>(
+        &mut self,
+        bytes: u64,
+        work: impl FnOnce(&mut Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        self.budget.converted_bytes += bytes;
+        let steps_end = mem::replace(&mut self.budget.steps_end, u64::MAX);
+        let memory_end = mem::replace(&mut self.budget.memory_end, u64::MAX);
+        let (steps, kept_bytes) = (self.log().usage.steps, self.log().usage.kept_bytes);
+        let result = self.with_temporary_memory(work);
+        self.budget.steps_end = steps_end.saturating_add(self.log().usage.steps - steps);
+        self.budget.memory_end = memory_end.saturating_add(self.log().usage.kept_bytes - kept_bytes);
+        result
+    }
+}
