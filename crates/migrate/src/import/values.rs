@@ -27,6 +27,8 @@ pub(crate) const PIECE_WEIGHT: u64 = 4 << 10;
 pub(crate) const PIECE_BYTES: usize = 512 << 10;
 /// Number of JSON bytes that count as one element.
 const JSON_BYTES_PER_WEIGHT: u64 = 16;
+/// Additional weight of appending a member to a JSON object, which also indexes its name.
+const JSON_NAME_WEIGHT: u64 = 3;
 /// Size of the sort buffer for set members and hash fields.
 const RUN_BYTES: usize = 64 << 20;
 
@@ -286,7 +288,7 @@ impl Pieces<'_, '_> {
             while weight < PIECE_WEIGHT
                 && let Some(child) = children.next()
             {
-                weight += json_weight(child);
+                weight += json_weight(child) + if text[0] == b'{' { JSON_NAME_WEIGHT } else { 0 };
                 piece.push(child);
             }
             self.add(&["IMPORT", "JSON"], [json::enclose(text[0], piece).into()], weight)?;
