@@ -183,6 +183,10 @@ fn exceeding_a_fixed_limit_undoes_the_whole_request() {
             let (owner, _) = shards::two_shards(Group::with(shards::strict()));
             check_requests(owner, vec![in_transaction(shards::load("a", 0))], "applies to all shards");
         },
+        JsonDepth => {
+            let line = format!("JSON.SET k $.a {}{}", "[".repeat(127), "]".repeat(127));
+            check(after(&["JSON.SET k $ {}"]), &line, "127 levels");
+        },
         JsonPath => for line in ["JSON.GET k PATH", "FT.CREATE i ON JSON SCHEMA PATH AS f TAG"] {
             let line = line.replace("PATH", &format!("${}", ".a".repeat(300)));
             check(after(&["JSON.SET k $ 1"]), &line, "too deeply nested");

@@ -19,7 +19,7 @@ pub use self::{
     node::{Node, enclose},
     parse::canonical,
 };
-use crate::CommandError;
+use crate::{CommandError, FixedLimit};
 
 /// The reply to `TYPE` for a document.
 pub const TYPE_NAME: &str = "ReJSON-RL";
@@ -27,5 +27,7 @@ pub const TYPE_NAME: &str = "ReJSON-RL";
 /// Maximum nesting depth of arrays and objects.
 pub(crate) const DEPTH_MAX: usize = 127;
 
-pub(crate) const TOO_DEEP: CommandError =
-    CommandError::new("ERR recursion limit exceeded: documents are limited to 127 levels");
+const DEPTH_ERROR: &str = "ERR recursion limit exceeded: documents are limited to 127 levels";
+/// Redis can't parse a deeper text either, but it lets a document grow deeper through a path.
+const TEXT_TOO_DEEP: CommandError = CommandError::new(DEPTH_ERROR);
+pub(crate) const TOO_DEEP: CommandError = FixedLimit::JsonDepth.error(DEPTH_ERROR);

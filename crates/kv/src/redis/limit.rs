@@ -67,6 +67,8 @@ pub enum FixedLimit {
     Functions,
     /// The total size of the libraries in a sharded cluster.
     SharedLibraryBytes,
+    /// The nesting of a JSON document.
+    JsonDepth,
     /// The length and nesting of a JSON path.
     JsonPath,
     /// The compiled size of a regular expression in a JSON path.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt};
 use serde::de::{DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{DEPTH_MAX, Number, TOO_DEEP, depth, enclose, node::string_len};
+use super::{DEPTH_MAX, Number, TEXT_TOO_DEEP, depth, enclose, node::string_len};
 use crate::CommandError;
 
 /// Work and memory of [`canonical`] for each byte of its input, in copied bytes.
@@ -28,7 +28,7 @@ pub fn canonical(input: &[u8]) -> Result<Vec<u8>, CommandError> {
     // The parser's own limit on the depth is the same.
     match printer.deserialize(&mut parser).and_then(|()| parser.end()) {
         Ok(()) => Ok(printer.out),
-        Err(_) if depth(input) > DEPTH_MAX => Err(TOO_DEEP),
+        Err(_) if depth(input) > DEPTH_MAX => Err(TEXT_TOO_DEEP),
         Err(_) => Err(INVALID),
     }
 }
