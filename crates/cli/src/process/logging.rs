@@ -13,11 +13,13 @@ use pontoon_cli_support::terminal::failure::Failure;
 use serde::Deserialize;
 use serde_json::json;
 use tracing_subscriber::{
-    EnvFilter,
+    filter::{LevelFilter, Targets},
     fmt::{
         format::Writer,
         time::{FormatTime, SystemTime},
     },
+    layer::SubscriberExt,
+    util::SubscriberInitExt,
 };
 
 use super::threads;
@@ -58,7 +60,7 @@ struct Line {
 /// (`pontoon_server=debug,raft_engine=info`). Libraries log only warnings and errors, unless the
 /// filter names them. The target `audit` logs at every `level`, unless the filter names it.
 pub fn start(level: &str, format: LogFormat) -> Result<Log, Failure> {
-    let filter = EnvFilter::try_new(directives(level)).map_err(|error| {
+    let filter = directives(level).parse::<Targets>().map_err(|error| {
         Failure::new(format_args!(
             "--log-level {level:?} is invalid ({error}): use error, warn, info, debug, trace or off, or a \
              filter such as pontoon_server=debug"
@@ -69,14 +71,14 @@ pub fn start(level: &str, format: LogFormat) -> Result<Log, Failure> {
     let log = Log { lines, format };
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+        .with_max_level(LevelFilter::TRACE)
         .with_writer(move || writer.clone())
         // Otherwise, the library would print its own errors directly to stderr, and panic if that
         // fails.
         .log_internal_errors(false);
     let started = match format {
-        LogFormat::Text => subscriber.with_ansi(io::stderr().is_terminal()).try_init(),
-        LogFormat::Json => subscriber.json().flatten_event(true).try_init(),
+        LogFormat::Text => subscriber.with_ansi(io::stderr().is_terminal()).finish().with(filter).try_init(),
+        LogFormat::Json => subscriber.json().flatten_event(true).finish().with(filter).try_init(),
     };
     started.map_err(|error| Failure::new(format_args!("cannot start logging: {error}")))?;
     Ok(log)
