@@ -52,7 +52,7 @@ const VALUES: [(&str, &str); 29] = [
     ("ACL SETUSER shop on >password ~cart:* +get", "ACL GETUSER shop"),
 ];
 
-/// Like [`VALUES`], for [`FeatureLevel::SEARCH`].
+/// Like [`VALUES`], for [`FeatureLevel::V0_2`].
 const INDEXES: [(&str, &str); 9] = [
     ("JSON.SET document $ {\"a\":[1,2.5,null,\"text\"]}", "JSON.GET document"),
     ("HSET h:0 text running\tdogs tag a,b number 1.5 place 2,48 vector AAAABBBB", "EXISTS h:0"),
@@ -74,7 +74,7 @@ const INDEXES: [(&str, &str); 9] = [
 
 /// Each level's sample has the records that the level introduced.
 fn values(level: FeatureLevel) -> &'static [(&'static str, &'static str)] {
-    if level < FeatureLevel::SEARCH { &VALUES } else { &INDEXES }
+    if level < FeatureLevel::V0_2 { &VALUES } else { &INDEXES }
 }
 
 #[track_caller]

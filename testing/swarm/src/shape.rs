@@ -296,7 +296,7 @@ impl Shape {
         let has_documents = self.types.contains(&"hashes") || self.types.contains(&JSON);
         has_documents
             && matches!(self.target, Target::Machine | Target::Simulator)
-            && self.level() >= FeatureLevel::SEARCH
+            && self.level() >= FeatureLevel::V0_2
             && !self.seed.is_multiple_of(3)
     }
 

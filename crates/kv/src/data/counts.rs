@@ -72,7 +72,7 @@ impl Counts {
         let cannot_evict = quota.policy == EvictionPolicy::Volatile
             && (1..=self.unevictable_bytes()).contains(&quota.bytes_max);
         self.bytes >= quota.full_bytes(drains)
-            || cannot_evict && !drains && limits.level >= FeatureLevel::SEARCH
+            || cannot_evict && !drains && limits.level >= FeatureLevel::V0_2
     }
 
     pub(crate) fn subtract(&mut self, other: Counts) {

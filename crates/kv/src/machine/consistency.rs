@@ -193,7 +193,7 @@ impl Members {
     }
 
     pub(super) fn check(&mut self, step: &Step, membership: &ConfState, state: &mut Overlay<'_>) -> Outcome {
-        if self.limits.level < FeatureLevel::SEARCH {
+        if self.limits.level < FeatureLevel::V0_2 {
             return Outcome::Refused(Refusal::NotUpgraded);
         }
         let mut check =

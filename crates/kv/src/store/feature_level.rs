@@ -36,8 +36,8 @@ impl FeatureLevel {
     /// Level 1, the lowest level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
-    /// Level 2, from version 0.2.0: search indexes, and the additions of Redis 8.10.
-    pub const SEARCH: FeatureLevel = FeatureLevel(2);
+    /// Level 2, from version 0.2.0: search indexes, new prices and the additions of Redis 8.10.
+    pub const V0_2: FeatureLevel = FeatureLevel(2);
 
     /// The level after this one.
     pub fn next(self) -> FeatureLevel {
@@ -81,7 +81,7 @@ pub struct UnknownLevel {
 
 impl Levels {
     /// The levels that this binary supports.
-    pub const KNOWN: Levels = Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::SEARCH };
+    pub const KNOWN: Levels = Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::V0_2 };
 
     /// Checks that a binary with these levels can use a state at `level`.
     ///

@@ -152,7 +152,7 @@ const EVICTION: Setting = Setting {
 
 const READS: Setting = Setting {
     unit: Unit::Reads,
-    since: FeatureLevel::SEARCH,
+    since: FeatureLevel::V0_2,
     help: "Whether a quorum confirms each read. With `local`, a server answers a proxy's plain reads on its \
            own, so they can miss about a second of writes from outside that proxy. Use it for caches, \
            never for locks or sessions.",

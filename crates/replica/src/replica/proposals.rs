@@ -144,7 +144,7 @@ impl Replica {
             return;
         }
         let idle_ticks_max = self.members.limits.session_ttl_ms / 3 / self.config.tick_ms.max(1);
-        let disks_full = self.members.limits.level >= FeatureLevel::SEARCH && self.is_cluster_full();
+        let disks_full = self.members.limits.level >= FeatureLevel::V0_2 && self.is_cluster_full();
         self.requests.maintain_session(self.now, idle_ticks_max, disks_full);
     }
 

@@ -88,7 +88,7 @@ impl Replica {
     /// the transfer, which only the state machine can tell.
     pub(super) fn report_copy(&mut self) {
         if let Some(from) = self.snapshot_sender.take()
-            && self.members.limits.level >= FeatureLevel::SEARCH
+            && self.members.limits.level >= FeatureLevel::V0_2
         {
             self.requests.propose_change(Change::Check(Step::Copy { from, to: self.config.node }));
         }

@@ -118,7 +118,7 @@ pub(crate) fn consistency(core: &CoreHandle) -> Option<Consistency> {
     let (pass, is_member) =
         (records.consistency.last_pass.as_ref(), |node: &NodeId| records.get(*node).is_some());
     let mismatch = records.mismatch().unwrap_or_default();
-    (records.limits.level >= FeatureLevel::SEARCH).then(|| Consistency {
+    (records.limits.level >= FeatureLevel::V0_2).then(|| Consistency {
         schedule: match records.limits.check_rate {
             0 => Schedule::Off,
             _ if core.status().replica.is_check_overdue => Schedule::Overdue,

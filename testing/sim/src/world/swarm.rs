@@ -45,7 +45,7 @@ impl World {
     }
 
     pub(super) fn send_swarm_request(&mut self, id: ClientId) {
-        let has_search = self.groups.iter().all(|group| group.members.limits.level >= FeatureLevel::SEARCH);
+        let has_search = self.groups.iter().all(|group| group.members.limits.level >= FeatureLevel::V0_2);
         let Some(swarm) = self.clients[id].swarm.as_mut().filter(|swarm| !swarm.reference.is_over()) else {
             return;
         };

@@ -31,7 +31,7 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
 
     pub(super) fn restore(mut self) -> Result<Restored, Failure> {
         let (value_type, version) = (self.byte()?, self.version);
-        if self.call.level() < FeatureLevel::SEARCH {
+        if self.call.level() < FeatureLevel::V0_2 {
             // At level 1, only type 22 depends on the version.
             return self.read(value_type, if value_type == 22 { version } else { Version::REDIS_8_8 });
         }

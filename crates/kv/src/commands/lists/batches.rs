@@ -17,12 +17,12 @@ const MOVES: Class = POPS.and(DENYOOM);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(182, "lmovem", -5, MOVES, FIRST_TWO, Moves(BY_FUNCTION), lmovem)
-        .since(FeatureLevel::SEARCH)
+        .since(FeatureLevel::V0_2)
         .changes(INSERTS)
         .returns(|args| Move::parse(args, &args[4..]).map_or(1, Move::len_max))
         .summary("Moves several elements from an end of a list to an end of another"),
     spec(183, "blmovem", -6, MOVES, FIRST_TWO, Moves(BY_FUNCTION), blmovem)
-        .since(FeatureLevel::SEARCH)
+        .since(FeatureLevel::V0_2)
         .blocks(block)
         .changes(INSERTS)
         .returns(|args| Move::parse(args, &args[5..]).map_or(1, Move::len_max))
@@ -31,7 +31,7 @@ pub(crate) const SPECS: &[Spec] = &[
 ];
 
 const LBATCHES: Spec = spec(184, "lbatches", 3, READS.and(INTERNAL).and(FAST), FIRST, Inspects, lbatches)
-    .since(FeatureLevel::SEARCH)
+    .since(FeatureLevel::V0_2)
     .summary("Returns how many full batches of a given size a list has");
 
 /// The arguments `LEFT|RIGHT LEFT|RIGHT [COUNT|EXACTLY count OBO|BULK]`.

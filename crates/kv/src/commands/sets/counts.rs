@@ -18,10 +18,10 @@ use crate::{
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(209, "sunioncard", -3, READS, Keys::Counted(1), Reads, |call| count(call, Combine::Union))
-        .since(FeatureLevel::SEARCH)
+        .since(FeatureLevel::V0_2)
         .summary("Counts the members in the union of sets"),
     spec(210, "sdiffcard", -3, READS, Keys::Counted(1), Reads, |call| count(call, Combine::Difference))
-        .since(FeatureLevel::SEARCH)
+        .since(FeatureLevel::V0_2)
         .summary("Counts the members of the first set that the others lack"),
 ];
 

@@ -227,7 +227,7 @@ impl Overlay<'_> {
     ) -> Result<(), StoreError> {
         let mut counts = self.counts(database)?;
         change(&mut counts);
-        if self.level < FeatureLevel::SEARCH {
+        if self.level < FeatureLevel::V0_2 {
             counts.persistent_bytes = 0;
         }
         // An empty database has no record, so it also forgets any bytes of corrupt keys. Indexes

@@ -35,6 +35,6 @@ impl Sizes {
         } else {
             return None;
         };
-        (limits.level >= FeatureLevel::SEARCH).then_some(error)
+        (limits.level >= FeatureLevel::V0_2).then_some(error)
     }
 }

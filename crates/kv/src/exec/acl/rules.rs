@@ -336,7 +336,7 @@ impl User {
 /// Returns the feature level that introduced a rule's syntax. Below it, the rule is a syntax error.
 pub fn rule_level(rule: &[u8]) -> FeatureLevel {
     match RULE_BYTES.contains(&rule.len()) && Databases::parse(rule).is_some() {
-        true => FeatureLevel::SEARCH,
+        true => FeatureLevel::V0_2,
         false => FeatureLevel::FIRST,
     }
 }

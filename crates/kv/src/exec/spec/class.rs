@@ -148,7 +148,7 @@ bitflags! {
 impl Categories {
     /// The categories that exist at a feature level.
     pub fn at_level(level: FeatureLevel) -> Categories {
-        if level < FeatureLevel::SEARCH { Categories::SEARCH.complement() } else { Categories::all() }
+        if level < FeatureLevel::V0_2 { Categories::SEARCH.complement() } else { Categories::all() }
     }
 
     /// Finds a category by its name without `@`, in any case.

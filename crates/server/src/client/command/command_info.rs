@@ -226,7 +226,7 @@ fn set_of(names: impl Iterator<Item = String>) -> Reply {
 }
 
 fn document(spec: &'static Spec) -> (Reply, Reply) {
-    let since = if spec.since < FeatureLevel::SEARCH { "0.1.0" } else { "0.2.0" };
+    let since = if spec.since < FeatureLevel::V0_2 { "0.1.0" } else { "0.2.0" };
     let fields = [("summary", spec.summary.into()), ("since", since.into()), ("group", spec.group())];
     (bulk(spec.name), Reply::Map(fields.into_iter().map(|(name, text)| (bulk(name), bulk(text))).collect()))
 }

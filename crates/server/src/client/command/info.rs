@@ -49,12 +49,12 @@ const SECTIONS: [Section; 14] = [
     section("Stats", |state| requests::stats(&state.service)),
     section("Replication", |state| replication(&state.service)),
     section("CPU", |state| cpu(&state.service)),
-    Section { since: FeatureLevel::SEARCH, ..section("Modules", |state| modules(&state.service)) },
+    Section { since: FeatureLevel::V0_2, ..section("Modules", |state| modules(&state.service)) },
     extra("Commandstats", |state| requests::command_stats(&state.service)),
     section("Errorstats", |state| requests::error_stats(&state.service)),
     extra("Latencystats", |state| requests::latency_stats(&state.service)),
     section("Cluster", cluster),
-    Section { since: FeatureLevel::SEARCH, ..extra("Search", |_| vec![field("search_default_dialect", 1)]) },
+    Section { since: FeatureLevel::V0_2, ..extra("Search", |_| vec![field("search_default_dialect", 1)]) },
     section("Raft", |state| raft(&state.service)),
 ];
 

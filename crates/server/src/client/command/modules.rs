@@ -22,7 +22,7 @@ const MODULES: &[Module] = &[
 
 /// The modules to report. Servers of version 0.1.0 report none, and all servers must agree.
 pub(super) fn at_level(level: FeatureLevel) -> &'static [Module] {
-    if level < FeatureLevel::SEARCH { &[] } else { MODULES }
+    if level < FeatureLevel::V0_2 { &[] } else { MODULES }
 }
 
 /// The reply to `MODULE LIST`, which is also a part of the reply to `HELLO`.
