@@ -40,7 +40,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// If a server fails within this many bytes, the next server is tried. The first reply alone is too
 /// short to prove that the server's disk and network work.
-const TRIAL_BYTES: usize = 256 << 10;
+const SAMPLE_BYTES: usize = 256 << 10;
 
 /// Time limit for telling the server that the backup is stored.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -294,15 +294,15 @@ impl Incoming {
     }
 }
 
-/// Receives [`TRIAL_BYTES`] of a backup, or all replies of a shorter one.
+/// Receives [`SAMPLE_BYTES`] of a backup, or all replies of a shorter one.
 fn first_parts(connection: &mut Connection) -> Result<VecDeque<Reply>, ConnectionError> {
     let (mut parts, mut bytes) = (VecDeque::new(), 0);
-    while bytes < TRIAL_BYTES {
+    while bytes < SAMPLE_BYTES {
         let reply = connection.receive(Instant::now() + SILENCE_MAX)?;
         bytes += match &reply {
             Reply::Bytes(part) => part.len().max(1),
             Reply::Error(error) => return Err(ConnectionError::Refused(error.to_string())),
-            _ => TRIAL_BYTES,
+            _ => SAMPLE_BYTES,
         };
         parts.push_back(reply);
     }

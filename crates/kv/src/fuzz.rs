@@ -97,7 +97,7 @@ pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -
     state.indexes = crate::data::index::Catalog::load(machine.store()).expect("the catalog is intact");
     state.begin(Index(context.index.0 + 1), context.applied);
     let mut budget = Budget::new(context.limits.write_reply_bytes_max(), true);
-    budget.trial_steps = Some(steps_max);
+    budget.step_limit = Some(steps_max);
     let reply = Call::in_log(command, &context.limits, &mut budget, &mut state).run();
     let (reply, steps) = (reply.expect("a store in memory does not fail"), state.usage.steps);
     if [CommandError::TOO_MANY_STEPS, CommandError::TOO_MUCH_MEMORY].map(Reply::from).contains(&reply) {

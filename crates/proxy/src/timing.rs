@@ -61,7 +61,7 @@ pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// pending replies and a heartbeat time to arrive.
 pub(crate) const GRACE: Duration = Duration::from_millis(250);
 
-// Each verdict about a server needs more evidence than the one before.
+// Each conclusion about a server needs more evidence than the one before.
 const _: () = assert!(ascend(&[
     TICK,
     HEARTBEAT_INTERVAL,

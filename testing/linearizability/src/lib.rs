@@ -6,7 +6,7 @@
 //! from a single correct copy of the data.
 //!
 //! ```
-//! use pontoon_linearizability::{Action, Operation, Outcome, Response, Verdict, check};
+//! use pontoon_linearizability::{Action, Operation, Outcome, Response, CheckResult, check};
 //!
 //! let operation = |client, action, call, at, response| {
 //!     let outcome = Outcome::Returned { at, response };
@@ -16,7 +16,7 @@
 //!     operation(1, Action::Put("new".into()), 0, 1, Response::Done),
 //!     operation(2, Action::Get, 2, 3, Response::Value(None)), // a stale read
 //! ];
-//! let Verdict::Violation(conflict) = check(&history) else { panic!("the stale read is missed") };
+//! let CheckResult::Violation(conflict) = check(&history) else { panic!("the stale read is missed") };
 //! assert_eq!(
 //!     conflict.to_string(),
 //!     r#"key "k": no order of the operations agrees with their times and results
@@ -53,8 +53,8 @@
 //! returned: once a read shows an appended unique token, the value before that append is known.
 //! These constraints are this crate's own, and make most searches short.
 //!
-//! The search ends after a fixed number of steps, with the same verdict on every machine. Treat
-//! [`Verdict::Undecided`] as a failed test, and make the history easier: use more keys or unique
+//! The search ends after a fixed number of steps, with the same result on every machine. Treat
+//! [`CheckResult::Undecided`] as a failed test, and make the history easier: use more keys or unique
 //! values.
 
 mod conflict;
@@ -88,7 +88,7 @@ const STEPS_NEIGHBOURS: u64 = 2_000;
 
 #[derive(Debug, Clone)]
 #[must_use]
-pub enum Verdict {
+pub enum CheckResult {
     /// Some order of the operations explains all results.
     Linearizable,
     /// No order of the operations explains all results.
@@ -105,13 +105,13 @@ pub enum Verdict {
 /// # Panics
 ///
 /// If an operation returns before its call.
-pub fn check(history: &[Operation]) -> Verdict {
+pub fn check(history: &[Operation]) -> CheckResult {
     check_within(history, STEPS_MAX)
 }
 
 /// Like [`check`], with a different per-key step limit. A violation on one key takes precedence
 /// over an undecided key.
-pub fn check_within(history: &[Operation], steps_max: u64) -> Verdict {
+pub fn check_within(history: &[Operation], steps_max: u64) -> CheckResult {
     let mut by_key: BTreeMap<&Bytes, Vec<&Operation>> = BTreeMap::new();
     for operation in history {
         if let Outcome::Returned { at, .. } = operation.outcome {
@@ -119,15 +119,17 @@ pub fn check_within(history: &[Operation], steps_max: u64) -> Verdict {
         }
         by_key.entry(&operation.key).or_default().push(operation);
     }
-    let mut verdict = Verdict::Linearizable;
+    let mut result = CheckResult::Linearizable;
     for operations in by_key.values() {
         match decide_key(operations, steps_max) {
             Decision::Legal => {}
-            Decision::Illegal(evidence) => return Verdict::Violation(Conflict::find(operations, evidence)),
-            Decision::Undecided { steps } => verdict = Verdict::Undecided { steps },
+            Decision::Illegal(evidence) => {
+                return CheckResult::Violation(Conflict::find(operations, evidence));
+            }
+            Decision::Undecided { steps } => result = CheckResult::Undecided { steps },
         }
     }
-    verdict
+    result
 }
 
 enum Decision {

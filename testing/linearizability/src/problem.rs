@@ -226,7 +226,7 @@ impl Claim<'_> {
     }
 }
 
-/// The claims in order of their calls, without operations that can't affect the verdict.
+/// The claims in order of their calls, without operations that can't affect the result.
 fn claims<'a>(history: &[&'a Operation], levels: &[Level]) -> Result<Vec<Claim<'a>>, Evidence> {
     let mut claims = Vec::with_capacity(history.len());
     for (index, (operation, level)) in history.iter().zip(levels).enumerate() {

@@ -1,8 +1,8 @@
-//! Verdicts and reports of the checker.
+//! Results and reports of the checker.
 
 use bytes::Bytes;
 use pontoon_linearizability::{
-    Action, Conflict, Operation, Outcome, Reason, Response, Verdict, check, check_within,
+    Action, CheckResult, Conflict, Operation, Outcome, Reason, Response, check, check_within,
 };
 
 use crate::generator::{Fault, Shape, ambiguous, generate, plant};
@@ -41,15 +41,15 @@ fn with_outcome(operation: Operation, outcome: Outcome) -> Operation {
 
 pub(crate) fn is_legal(history: &[Operation]) -> bool {
     match check(history) {
-        Verdict::Linearizable => true,
-        Verdict::Violation(_) => false,
-        Verdict::Undecided { steps } => panic!("undecided after {steps} steps"),
+        CheckResult::Linearizable => true,
+        CheckResult::Violation(_) => false,
+        CheckResult::Undecided { steps } => panic!("undecided after {steps} steps"),
     }
 }
 
 fn conflict(history: &[Operation]) -> Conflict {
     match check(history) {
-        Verdict::Violation(conflict) => conflict,
+        CheckResult::Violation(conflict) => conflict,
         other => panic!("not a violation but {other:?}"),
     }
 }
@@ -190,7 +190,7 @@ fn keys_are_independent() {
 #[test]
 fn too_few_steps_leave_a_history_undecided() {
     let history = generate(Shape::lab(4, 200, 1), 1);
-    assert!(matches!(check_within(&history, 10), Verdict::Undecided { steps: 10 }));
+    assert!(matches!(check_within(&history, 10), CheckResult::Undecided { steps: 10 }));
 }
 
 #[test]
@@ -253,7 +253,7 @@ fn brute_force(operations: &[Operation]) -> bool {
 }
 
 #[test]
-fn the_verdict_matches_a_brute_force_search() {
+fn the_result_matches_a_brute_force_search() {
     let mut illegal = 0;
     let count = 12_000;
     for seed in 0..count {
@@ -269,7 +269,7 @@ fn the_verdict_matches_a_brute_force_search() {
 fn operations_outside_of_a_conflict_cannot_resolve_it() {
     for seed in 0..2000 {
         let history = ambiguous(seed, 1);
-        let Verdict::Violation(conflict) = check(&history) else { continue };
+        let CheckResult::Violation(conflict) = check(&history) else { continue };
         let relaxed: Vec<Operation> = history
             .iter()
             .filter_map(|operation| match (conflict.operations.contains(operation), &operation.action) {
@@ -319,8 +319,8 @@ fn conditional_writes_keep_the_search_short() {
             conditional_percent: 50,
             ..Shape::lab(8, 2000, 1)
         };
-        let verdict = check_within(&generate(shape, seed), 40_000);
-        assert!(matches!(verdict, Verdict::Linearizable), "seed {seed}: {verdict:?}");
+        let result = check_within(&generate(shape, seed), 40_000);
+        assert!(matches!(result, CheckResult::Linearizable), "seed {seed}: {result:?}");
     }
 }
 
@@ -332,14 +332,14 @@ fn unique_values_need_at_most_two_steps_per_operation() {
     for shape in
         [lab, Shape { put_percent: 0, ..lab }, Shape { delete_percent: 5, unknown_percent: 5, ..lab }]
     {
-        let verdict = check_within(&generate(shape, 8), STEPS_MAX);
-        assert!(matches!(verdict, Verdict::Linearizable), "{shape:?}: {verdict:?}");
+        let result = check_within(&generate(shape, 8), STEPS_MAX);
+        assert!(matches!(result, CheckResult::Linearizable), "{shape:?}: {result:?}");
     }
     for fault in Fault::ALL {
         let mut history = generate(lab, 9);
         assert!(plant(&mut history, fault, 9));
-        let verdict = check_within(&history, STEPS_MAX);
-        let Verdict::Violation(conflict) = verdict else { panic!("{fault:?}: {verdict:?}") };
+        let result = check_within(&history, STEPS_MAX);
+        let CheckResult::Violation(conflict) = result else { panic!("{fault:?}: {result:?}") };
         assert!(conflict.operations.len() <= 6, "{conflict}");
     }
 }

@@ -1,4 +1,4 @@
-//! Verdicts must match `porcupine-rs`, a checker that shares no code with ours.
+//! Results must match `porcupine-rs`, a checker that shares no code with ours.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ impl Model for Register {
     }
 }
 
-/// The other checker's verdict. An operation of unknown outcome returns after all others, because
+/// The other checker's result. An operation of unknown outcome returns after all others, because
 /// taking effect last is equivalent to never taking effect.
 fn porcupine_accepts(history: &[Operation]) -> bool {
     let mut by_key: BTreeMap<_, Vec<porcupine_rs::Operation<Register>>> = BTreeMap::new();
@@ -72,7 +72,7 @@ fn porcupine_accepts(history: &[Operation]) -> bool {
 }
 
 #[test]
-fn verdicts_on_small_histories_match_porcupine() {
+fn results_on_small_histories_match_porcupine() {
     const COUNT: u64 = 3000;
     let mut legal = 0;
     for seed in 0..COUNT {
@@ -94,7 +94,7 @@ fn verdicts_on_small_histories_match_porcupine() {
 }
 
 #[test]
-fn verdicts_on_histories_with_planted_faults_match_porcupine() {
+fn results_on_histories_with_planted_faults_match_porcupine() {
     let mut planted = 0;
     for seed in 0..200 {
         let mut history = generate(Shape { put_percent: 15, ..Shape::lab(3, 40, 1) }, seed);

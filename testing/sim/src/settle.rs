@@ -10,7 +10,7 @@ use crate::{
     check::{Violation, check_exactly_once, ensure},
     cluster::{Cluster, Server, outcome, reply, wait_until},
     history::Outcome,
-    linearizability::{Action, Operation, Verdict, check},
+    linearizability::{Action, CheckResult, Operation, check},
     time::{MS, SECOND},
 };
 
@@ -60,9 +60,11 @@ fn check_history(cluster: &mut dyn Cluster) -> Result<(), Violation> {
         check_exactly_once(&operations, &value)?;
     }
     let details = match check(&cluster.operations()) {
-        Verdict::Linearizable => return Ok(()),
-        Verdict::Violation(conflict) => format!("\n{conflict}"),
-        Verdict::Undecided { steps } => format!("undecided after {steps} steps, which counts as a failure"),
+        CheckResult::Linearizable => return Ok(()),
+        CheckResult::Violation(conflict) => format!("\n{conflict}"),
+        CheckResult::Undecided { steps } => {
+            format!("undecided after {steps} steps, which counts as a failure")
+        }
     };
     Err(Violation::new("linearizability", details))
 }

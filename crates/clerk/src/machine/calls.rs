@@ -10,10 +10,11 @@ use std::{
 use pontoon_resp::{Reply, cluster::Slot};
 
 use super::{
-    CallId, ClerkRequest, ConnectionId, Output, WireRequest, keys,
+    CallId, ClerkRequest, ConnectionId, Output, WireRequest,
+    disposition::Disposition,
+    keys,
     session::{Session, WriteId},
     shard::{RequestId, Shard, Timer},
-    verdict::Verdict,
 };
 use crate::ClerkError;
 
@@ -197,21 +198,21 @@ impl Shard {
         sent_at: Duration,
         value: Reply,
     ) {
-        let verdict = Verdict::of(value);
+        let disposition = Disposition::of(value);
         // The call may have ended at its deadline, or with another attempt.
         let Some(call) = self.calls.get_mut(&id) else { return };
         call.attempts -= 1;
-        match verdict {
+        match disposition {
             // The write was executed, now or by an earlier attempt.
-            Verdict::Result(value) => {
+            Disposition::Result(value) => {
                 self.on_session_used(id, sent_at);
                 self.finish(id, Ok(value));
             }
             // Every server would reject this request.
-            Verdict::Rejected(error) => self.finish(id, Err(ClerkError::Rejected(error))),
+            Disposition::Rejected(error) => self.finish(id, Err(ClerkError::Rejected(error))),
             // This attempt exceeds a limit or lacks a permission. An earlier attempt may have been
             // executed before the limit or the permissions changed.
-            Verdict::Refused(error) => {
+            Disposition::Refused(error) => {
                 let error = match call.may_be_executed() {
                     true => ClerkError::Unknown { reason: error },
                     false => ClerkError::Rejected(error),
@@ -219,34 +220,34 @@ impl Shard {
                 self.finish(id, Err(error));
             }
             // The server requires another password. The next server may accept ours.
-            Verdict::AuthFailed(error) => {
+            Disposition::AuthFailed(error) => {
                 self.retry_or_end(id, error.clone());
                 self.pool.on_password_refused(connection, error);
             }
             // This attempt was not executed. A later attempt may succeed.
-            Verdict::Retry { reason, elsewhere } => {
+            Disposition::Retry { reason, elsewhere } => {
                 call.refusal_time = call.refusal_time.max(self.now - sent_at);
                 if elsewhere {
                     self.pool.avoid(connection);
                 }
                 self.retry_or_end(id, reason);
             }
-            Verdict::Moved(moved) => self.on_moved(id, connection, &moved),
+            Disposition::Moved(moved) => self.on_moved(id, connection, &moved),
             // The session has expired: no attempt is executed from now on.
-            Verdict::SessionExpired(error) => {
+            Disposition::SessionExpired(error) => {
                 let write_id = call.write_id;
                 self.on_session_expired(write_id);
                 self.retry_or_end(id, error);
             }
             // The seq was given up: no attempt is executed from now on.
-            Verdict::Stale(reason) => {
+            Disposition::Stale(reason) => {
                 let error = call.error(reason);
                 self.finish(id, Err(error));
             }
             // Each later attempt would get the same error.
-            Verdict::ReplyLost(reason) => self.finish(id, Err(ClerkError::Unknown { reason })),
+            Disposition::ReplyLost(reason) => self.finish(id, Err(ClerkError::Unknown { reason })),
             // The server doesn't know the outcome of this attempt.
-            Verdict::Unknown(reason) => {
+            Disposition::Unknown(reason) => {
                 self.pool.avoid(connection);
                 call.uncertain = true;
                 self.retry_or_end(id, reason);

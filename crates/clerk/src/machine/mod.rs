@@ -34,12 +34,12 @@
 
 mod backoff;
 mod calls;
+mod disposition;
 mod keys;
 mod pool;
 mod routing;
 mod session;
 mod shard;
-mod verdict;
 mod wire_request;
 
 use std::{sync::Arc, time::Duration};
@@ -52,9 +52,9 @@ use pontoon_resp::{
 
 use crate::ClerkError;
 
+pub use disposition::Disposition;
 pub use pool::{Endpoint, Event, Pool};
 pub use routing::ClerkMachine;
-pub use verdict::Verdict;
 pub use wire_request::WireRequest;
 
 /// Identifies a call. The driver chooses a new id for each call.

@@ -26,7 +26,7 @@ use self::{
     server::{Listing, Pending, Question, Ready, Server, ServerState},
     visits::Visits,
 };
-use super::{ConnectionId, Input, Output, Verdict, WireRequest, backoff::Backoff};
+use super::{ConnectionId, Disposition, Input, Output, WireRequest, backoff::Backoff};
 use crate::ClerkOptions;
 
 /// A server that belongs to the pool's shard.
@@ -296,7 +296,8 @@ impl<T: Copy + PartialEq> Pool<T> {
     fn on_auth_failed(&mut self, connection: ConnectionId, error: String) {
         let Some(at) = self.position(connection) else { return };
         // Other errors, for example of a full server, say nothing about the password.
-        if let Verdict::AuthFailed(_) | Verdict::Rejected(_) = Verdict::of(Reply::Error(error.clone().into()))
+        if let Disposition::AuthFailed(_) | Disposition::Rejected(_) =
+            Disposition::of(Reply::Error(error.clone().into()))
         {
             self.on_refusal(at, error.clone());
         }

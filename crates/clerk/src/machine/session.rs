@@ -6,8 +6,8 @@ use pontoon_resp::Reply;
 
 use super::{
     CallId, ConnectionId, WireRequest,
+    disposition::Disposition,
     shard::{RequestId, Shard, Timer},
-    verdict::Verdict,
 };
 
 /// A write's place in a session.
@@ -141,10 +141,10 @@ fn session_id(reply: &Reply) -> Option<u64> {
 
 impl Shard {
     pub(super) fn on_open_reply(&mut self, connection: ConnectionId, sent_at: Duration, value: Reply) {
-        let verdict = Verdict::of(value);
+        let disposition = Disposition::of(value);
         if !matches!(self.session, Session::Opening(_)) {
             // Another server replied earlier, so this session isn't needed.
-            if let Verdict::Result(value) = verdict
+            if let Disposition::Result(value) = disposition
                 && let Some(sid) = session_id(&value)
             {
                 let (id, request) = (RequestId::CloseSession(sid), WireRequest::CloseSession { sid });
@@ -152,8 +152,8 @@ impl Shard {
             }
             return;
         }
-        match verdict {
-            Verdict::Result(value) => {
+        match disposition {
+            Disposition::Result(value) => {
                 let Some(sid) = session_id(&value) else {
                     self.session = Session::None;
                     return self.reject_new_writes("the server doesn't support sessions: is it Pontoon?");
@@ -171,28 +171,28 @@ impl Shard {
             }
             // If the server has opened a session, its id is unknown. So the session is never used,
             // and expires.
-            Verdict::Unknown(reason) | Verdict::Retry { reason, elsewhere: true } => {
+            Disposition::Unknown(reason) | Disposition::Retry { reason, elsewhere: true } => {
                 self.pool.avoid(connection);
                 self.last_error = Some(reason);
                 self.on_open_failed();
             }
-            Verdict::Moved(_) => {
+            Disposition::Moved(_) => {
                 self.pool.avoid(connection);
                 self.on_open_failed();
             }
-            Verdict::Retry { reason, elsewhere: false } => {
+            Disposition::Retry { reason, elsewhere: false } => {
                 self.last_error = Some(reason);
                 self.on_open_failed();
             }
-            Verdict::AuthFailed(error) => {
+            Disposition::AuthFailed(error) => {
                 self.on_open_failed();
                 self.pool.on_password_refused(connection, error);
             }
-            Verdict::Rejected(error)
-            | Verdict::Refused(error)
-            | Verdict::SessionExpired(error)
-            | Verdict::ReplyLost(error)
-            | Verdict::Stale(error) => {
+            Disposition::Rejected(error)
+            | Disposition::Refused(error)
+            | Disposition::SessionExpired(error)
+            | Disposition::ReplyLost(error)
+            | Disposition::Stale(error) => {
                 self.session = Session::None;
                 self.reject_new_writes(&error);
             }
@@ -224,17 +224,17 @@ impl Shard {
         if open.sid != sid {
             return;
         }
-        match Verdict::of(value) {
-            Verdict::Result(_) => {
+        match Disposition::of(value) {
+            Disposition::Result(_) => {
                 open.keepalive_sent = false;
                 open.keepalive_at = sent_at + self.options.session_ttl / 3;
                 self.arm_keepalive();
             }
-            Verdict::SessionExpired(_) => {
+            Disposition::SessionExpired(_) => {
                 let write_id = WriteId { sid, seq: 0 };
                 self.on_session_expired(Some(write_id));
             }
-            Verdict::Unknown(_) | Verdict::Retry { elsewhere: true, .. } => {
+            Disposition::Unknown(_) | Disposition::Retry { elsewhere: true, .. } => {
                 self.pool.avoid(connection);
                 self.on_keepalive_failed();
             }

@@ -41,7 +41,7 @@ struct Servers {
 }
 
 #[derive(PartialEq, Eq)]
-enum Verdict {
+enum Agreement {
     Alike,
     AcceptedDifference,
     /// Carries the transcript of the first request whose replies differ.
@@ -54,11 +54,11 @@ impl Servers {
         self.ports.map(|port| Session::open(port, self.protocol).replies(requests))
     }
 
-    fn compare(&self, requests: &[Words], is_tiny: bool) -> Verdict {
+    fn compare(&self, requests: &[Words], is_tiny: bool) -> Agreement {
         let began = Instant::now();
         let [redis, pontoon] = self.replies(requests);
         let Some(at) = first_difference(requests, &redis, &pontoon, is_tiny, began.elapsed()) else {
-            return Verdict::Alike;
+            return Agreement::Alike;
         };
         let difference = Difference {
             servers: self,
@@ -67,9 +67,9 @@ impl Servers {
             pontoon: &pontoon[at],
         };
         if difference.is_accepted() {
-            return Verdict::AcceptedDifference;
+            return Agreement::AcceptedDifference;
         }
-        Verdict::NewDifference(transcript(&requests[at..=at], &redis[at..], &pontoon[at..]))
+        Agreement::NewDifference(transcript(&requests[at..=at], &redis[at..], &pontoon[at..]))
     }
 }
 
@@ -88,15 +88,15 @@ fn replies_are_those_of_redis() {
         let port = if seed % 3 == 0 { proxy.port() } else { pontoon.port(1) };
         let (servers, is_tiny) =
             (Servers { ports: [redis.port(), port], protocol }, generator.shape.is_tiny());
-        let verdict = servers.compare(&requests, is_tiny);
+        let agreement = servers.compare(&requests, is_tiny);
         compared += requests.len();
-        accepted += u32::from(verdict == Verdict::AcceptedDifference);
-        if let Verdict::NewDifference(first) = verdict {
+        accepted += u32::from(agreement == Agreement::AcceptedDifference);
+        if let Agreement::NewDifference(first) = agreement {
             // A timing-dependent difference may not reproduce.
             println!("PONTOON_SEED={seed}, {protocol:?}:\n{first}");
             let requests = shrink(requests, |requests| {
                 pontoon.watchdog.reset();
-                matches!(servers.compare(requests, is_tiny), Verdict::NewDifference(_))
+                matches!(servers.compare(requests, is_tiny), Agreement::NewDifference(_))
             });
             let [redis, pontoon] = servers.replies(&requests);
             println!("After shrinking:\n{}", transcript(&requests, &redis, &pontoon));

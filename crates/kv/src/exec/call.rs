@@ -106,7 +106,7 @@ impl<'a, 's> Call<'a, 's> {
     ) -> Call<'a, 's> {
         let steps_max = u64::from(limits.write_steps_max);
         budget.steps_end =
-            state.usage.steps + budget.trial_steps.map_or(steps_max, |steps| steps.min(steps_max));
+            state.usage.steps + budget.step_limit.map_or(steps_max, |steps| steps.min(steps_max));
         budget.memory_end = state.usage.kept_bytes + limits.write_memory_max;
         state.begin_request();
         Call::new(command, limits, budget, State::Log(state))
@@ -422,11 +422,11 @@ impl<'a, 's> Call<'a, 's> {
         }
     }
 
-    /// Steps that the command would have left if it weren't a trial. Optional work depends on this
-    /// number, so that a trial finds out whether that work makes the command slow.
+    /// Steps that the command would have left without a step limit. Optional work depends on this
+    /// number, so that a dry run finds out whether that work makes the command slow.
     pub(crate) fn spare_steps(&self) -> u64 {
-        let (steps_max, trial_steps) = self.steps_max();
-        self.steps_left().saturating_add(trial_steps.map_or(0, |steps| steps_max.saturating_sub(steps)))
+        let (steps_max, step_limit) = self.steps_max();
+        self.steps_left().saturating_add(step_limit.map_or(0, |steps| steps_max.saturating_sub(steps)))
     }
 
     pub(crate) fn reply_bytes_left(&self) -> u64 {

@@ -174,7 +174,7 @@ impl EntryApplier<'_, '_> {
             let is_late = seen.is_some_and(|seen| self.slow_steps.is_late(seen));
             let must_wait = match proposal {
                 _ if self.is_full() => true,
-                // A write that its session refuses anyway isn't worth a trial.
+                // A write that its session refuses anyway isn't worth a dry run.
                 Proposal::Server { session, seq, ack, step_limit, command, .. } if is_late => {
                     self.sessions.is_next(*session, *seq, *ack)
                         && is_slow(command, *step_limit, *self.slow_steps, &self.members.limits, self.state)?

@@ -183,7 +183,7 @@ enum Recorded {
 
 /// A session's decision about a request.
 #[derive(Debug, PartialEq, Eq)]
-enum Verdict<'a> {
+enum Decision<'a> {
     Execute,
     Recorded(&'a Recorded),
     Refused(Refusal),
@@ -222,18 +222,18 @@ impl Client {
         }
     }
 
-    fn judge(&self, seq: Seq, ack: Seq) -> Verdict<'_> {
+    fn judge(&self, seq: Seq, ack: Seq) -> Decision<'_> {
         if seq < self.floor {
-            return Verdict::Refused(Refusal::Stale);
+            return Decision::Refused(Refusal::Stale);
         }
         if let Ok(at) = self.position(seq) {
             return match &self.records[at].reply {
-                Recorded::Deferred => Verdict::Refused(Refusal::Deferred),
-                reply => Verdict::Recorded(reply),
+                Recorded::Deferred => Decision::Refused(Refusal::Deferred),
+                reply => Decision::Recorded(reply),
             };
         }
         if seq.0 >= self.floor.max(ack).0.saturating_add(u64::from(self.window)) {
-            return Verdict::Refused(Refusal::OutsideWindow);
+            return Decision::Refused(Refusal::OutsideWindow);
         }
         // Always execute the request with the lowest number. Otherwise, the client could never
         // acknowledge it and the requests after it.
@@ -241,9 +241,9 @@ impl Client {
             && seq > self.floor.max(ack)
             && self.sum_from(ack, Recorded::chunks) > REPLY_CHUNKS_MAX
         {
-            return Verdict::Refused(Refusal::OutsideWindow);
+            return Decision::Refused(Refusal::OutsideWindow);
         }
-        Verdict::Execute
+        Decision::Execute
     }
 
     /// Refuses a proxy's write that would take effect out of order.

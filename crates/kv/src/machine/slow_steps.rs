@@ -27,7 +27,7 @@ use crate::{
 const ORDINARY_STEPS: u64 = 256;
 
 /// Steps that a late write may take, in addition to one step for each byte of its arguments.
-const TRIAL_STEPS: u64 = 4 * ORDINARY_STEPS;
+const DRY_RUN_STEPS: u64 = 4 * ORDINARY_STEPS;
 
 /// Maximum number of slow steps that a request may wait for in the log: about 0.3 s.
 const WAITED_STEPS_MAX: u64 = 1 << 18;
@@ -35,7 +35,7 @@ const WAITED_STEPS_MAX: u64 = 1 << 18;
 /// A write that is on time adds this fraction of its slow steps to the allowance.
 const ALLOWANCE_DIVISOR: u64 = 4;
 const ALLOWANCE_MAX: u64 = 1 << 17;
-/// The part of the allowance that one write may spend. A trial that fails wastes as much.
+/// The part of the allowance that one write may spend. A failed dry run wastes as much.
 const WRITE_ALLOWANCE_MAX: u64 = 1 << 15;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -88,7 +88,7 @@ pub(crate) fn is_slow(
     limits: &Limits,
     state: &mut Overlay<'_>,
 ) -> Result<bool, StoreError> {
-    let steps_max = TRIAL_STEPS + command.bytes() + slow_steps.allowance.min(WRITE_ALLOWANCE_MAX);
+    let steps_max = DRY_RUN_STEPS + command.bytes() + slow_steps.allowance.min(WRITE_ALLOWANCE_MAX);
     if step_limit.is_some_and(|limit| u64::from(limit) <= steps_max) {
         return Ok(false);
     }

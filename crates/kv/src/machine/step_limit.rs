@@ -79,7 +79,7 @@ pub(super) fn run_within<'s, T>(
     request: impl FnOnce(&mut Overlay<'s>, &mut Budget) -> Result<T, StoreError>,
 ) -> Result<Option<T>, StoreError> {
     let steps_end = state.usage.steps + steps_max;
-    budget.trial_steps = Some(steps_max);
+    budget.step_limit = Some(steps_max);
     let result = request(state, budget)?;
     let fits = state.usage.steps <= steps_end;
     // A command counts its work before it does the work.

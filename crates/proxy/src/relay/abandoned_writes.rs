@@ -186,7 +186,7 @@ impl Relay {
         if must_yield && env.router.shards().any(|shard| shard.barriers.has_writer_after(hangup.closed)) {
             hangup.budget = Budget::Overtaken;
             env.router.counts.cut_pipelines += 1;
-            // The password may have changed, and the server's verdict won't arrive now.
+            // The password may have changed, and the server's answer won't arrive now.
             if let Some(login) = login {
                 env.router.logins.remove(login);
             }

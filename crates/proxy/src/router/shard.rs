@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use pontoon_clerk::{
     ClerkOptions, Reply,
-    machine::{ConnectionId, Event, Input, Pool, Verdict, WireRequest},
+    machine::{ConnectionId, Disposition, Event, Input, Pool, WireRequest},
 };
 use pontoon_connection::protocol::{
     Announcement, ApplyState, CredentialStatus, Notice, PROXY, Role, UnknownNotice,
@@ -373,36 +373,36 @@ impl Shard {
             // The connections behind the barrier must see the abandoned write, if it was executed.
             self.local_reads.on_change();
         }
-        match (call, Verdict::of(reply)) {
-            (Call::Open, Verdict::Result(Reply::Bytes(id)))
+        match (call, Disposition::of(reply)) {
+            (Call::Open, Disposition::Result(Reply::Bytes(id)))
                 if let Some(id) = pontoon_resp::parse_integer(&id) =>
             {
                 self.session_refusal = None;
                 self.sessions.on_opened(SessionId(id.cast_unsigned()));
             }
-            (Call::KeepAlive(session), Verdict::SessionExpired(_)) => self.sessions.forget(session),
-            (Call::KeepAlive(_), Verdict::Result(_)) => {}
+            (Call::KeepAlive(session), Disposition::SessionExpired(_)) => self.sessions.forget(session),
+            (Call::KeepAlive(_), Disposition::Result(_)) => {}
             // A call to a silent server is repeated elsewhere, and only the first result counts.
             (Call::Requeue(session, _), _) if !self.sessions.is_requeuing(session) => {}
             (
                 Call::Requeue(session, seq),
-                verdict @ (Verdict::Result(_)
-                | Verdict::Moved(_)
-                | Verdict::SessionExpired(_)
-                | Verdict::Stale(_)),
+                disposition @ (Disposition::Result(_)
+                | Disposition::Moved(_)
+                | Disposition::SessionExpired(_)
+                | Disposition::Stale(_)),
             ) => {
-                match verdict {
-                    Verdict::Result(Reply::Integer(elements)) => {
+                match disposition {
+                    Disposition::Result(Reply::Integer(elements)) => {
                         counts.requeued_elements += elements.cast_unsigned()
                     }
-                    Verdict::Moved(moved) => {
+                    Disposition::Moved(moved) => {
                         self.shrink(moved.slot.previous().unwrap_or(Slot::LAST));
                         self.moved_requeues.push((moved.slot, session, seq));
                     }
                     failure => {
                         counts.failed_requeues += 1;
                         let error = match &failure {
-                            Verdict::Result(Reply::Array(errors))
+                            Disposition::Result(Reply::Array(errors))
                                 if let [Reply::Error(error)] = &errors[..] =>
                             {
                                 error
@@ -415,12 +415,12 @@ impl Shard {
                 self.barriers.on_session_closed(session);
                 self.sessions.on_requeued(session);
             }
-            (Call::Close(session), Verdict::Result(_) | Verdict::SessionExpired(_)) => {
+            (Call::Close(session), Disposition::Result(_) | Disposition::SessionExpired(_)) => {
                 self.barriers.on_session_closed(session);
             }
             (
                 Call::Open | Call::Close(_),
-                Verdict::Retry { reason, elsewhere: false } | Verdict::Refused(reason),
+                Disposition::Retry { reason, elsewhere: false } | Disposition::Refused(reason),
             ) => {
                 self.on_call_failed(call);
                 // Blocking commands now have a deadline.

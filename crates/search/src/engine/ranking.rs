@@ -45,7 +45,7 @@ struct Formula<'q> {
 
 /// What postings say about whether a document matches a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Verdict {
+enum Evidence {
     No,
     Unknown,
     Yes,
@@ -154,9 +154,9 @@ impl<'q> Ranker<'q> {
                         &formula.children[formula.children.partition_point(|it| it.lists.end <= *first)];
                     rest = &rest[self.hits_of(child).len()..];
                     let is_required = matches!(node, Node::And(_) | Node::Near { .. });
-                    let verdict = if is_required { Verdict::Yes } else { self.verdict(child) };
-                    if verdict == Verdict::Yes
-                        || (verdict == Verdict::Unknown && document_matches(context, child.node, id)?)
+                    let evidence = if is_required { Evidence::Yes } else { self.evidence(child) };
+                    if evidence == Evidence::Yes
+                        || (evidence == Evidence::Unknown && document_matches(context, child.node, id)?)
                     {
                         score += self.evaluate(context, child, id, half)?;
                     }
@@ -166,14 +166,14 @@ impl<'q> Ranker<'q> {
         Ok(score)
     }
 
-    fn verdict(&self, formula: &Formula) -> Verdict {
-        let children = formula.children.iter().map(|child| self.verdict(child));
+    fn evidence(&self, formula: &Formula) -> Evidence {
+        let children = formula.children.iter().map(|child| self.evidence(child));
         match formula.node {
-            Node::Term(_) | Node::Pattern(_) if self.hits_of(formula).is_empty() => Verdict::No,
-            Node::Term(_) | Node::Pattern(_) | Node::All | Node::Optional(_) => Verdict::Yes,
-            Node::Or(_) | Node::Nothing => children.fold(Verdict::No, Verdict::max),
-            Node::And(_) | Node::Weighted(..) => children.fold(Verdict::Yes, Verdict::min),
-            _ => children.fold(Verdict::Unknown, Verdict::min),
+            Node::Term(_) | Node::Pattern(_) if self.hits_of(formula).is_empty() => Evidence::No,
+            Node::Term(_) | Node::Pattern(_) | Node::All | Node::Optional(_) => Evidence::Yes,
+            Node::Or(_) | Node::Nothing => children.fold(Evidence::No, Evidence::max),
+            Node::And(_) | Node::Weighted(..) => children.fold(Evidence::Yes, Evidence::min),
+            _ => children.fold(Evidence::Unknown, Evidence::min),
         }
     }
 

@@ -52,7 +52,7 @@ pub fn check(seed: u64) -> Result<Coverage, String> {
     for _ in 0..REQUESTS {
         run.change_data();
         let command = run.draw_request();
-        run.check_trials(&command, &mut coverage)
+        run.check_dry_runs(&command, &mut coverage)
             .and_then(|()| run.check_entries(&command, &mut coverage))
             .map_err(|difference| format!("{difference}\nfor {command:?}, with PONTOON_SEED={seed}"))?;
     }
@@ -85,16 +85,16 @@ impl Run {
         if self.generator.rng.one_in(4) { Command::batch([call.clone(), call]) } else { call }
     }
 
-    /// Varies the step limit of a trial, which is separate from `write-steps-max`.
-    fn check_trials(&mut self, command: &Command, coverage: &mut Coverage) -> Result<(), String> {
+    /// Varies the step limit of a dry run, which is separate from `write-steps-max`.
+    fn check_dry_runs(&mut self, command: &Command, coverage: &mut Coverage) -> Result<(), String> {
         let ample = Budget::Steps.of(self.machine.limits());
         let threshold = bisect(ample, |steps| dry_run(&self.machine, command, steps).0);
         coverage.thresholds += u64::from(threshold > 1);
         for steps in self.budgets_near(threshold) {
-            let trial = || dry_run(&self.machine, command, steps);
-            let (warm, cold) = (trial(), CompiledScripts::default().enter(trial));
+            let attempt = || dry_run(&self.machine, command, steps);
+            let (warm, cold) = (attempt(), CompiledScripts::default().enter(attempt));
             if warm != cold {
-                return Err(format!("in a trial of {steps} steps, warm: {warm:?}, cold: {cold:?}"));
+                return Err(format!("in a dry run of {steps} steps, warm: {warm:?}, cold: {cold:?}"));
             }
         }
         Ok(())

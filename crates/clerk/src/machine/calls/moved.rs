@@ -17,7 +17,7 @@ use pontoon_resp::{
 
 use super::Call;
 use crate::machine::{
-    CallId, ConnectionId, Verdict, WireRequest,
+    CallId, ConnectionId, Disposition, WireRequest,
     shard::{RequestId, Shard},
 };
 
@@ -65,9 +65,9 @@ impl Shard {
     pub(in crate::machine) fn on_proof_reply(&mut self, id: CallId, connection: ConnectionId, reply: Reply) {
         let Some(call) = self.calls.get_mut(&id) else { return };
         call.attempts -= 1;
-        match Verdict::of(reply) {
-            Verdict::Result(_) => self.hand_over(id),
-            Verdict::SessionExpired(error) => {
+        match Disposition::of(reply) {
+            Disposition::Result(_) => self.hand_over(id),
+            Disposition::SessionExpired(error) => {
                 let write_id = call.write_id;
                 self.on_session_expired(write_id);
                 self.retry_or_end(id, error);

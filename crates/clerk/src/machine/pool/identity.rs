@@ -9,7 +9,7 @@ use pontoon_resp::{ErrorCode, Reply};
 use tracing::{error, warn};
 
 use super::{Pool, server::ServerState};
-use crate::machine::{ConnectionId, Verdict};
+use crate::machine::{ConnectionId, Disposition};
 
 #[derive(Debug)]
 pub(super) enum Identity {
@@ -43,10 +43,10 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// Handles the reply to `PONTOON ID`.
     pub(super) fn on_identity(&mut self, at: usize, connection: ConnectionId, reply: Reply) {
-        let identity = match Verdict::of(reply) {
-            Verdict::Result(reply) => pontoon_resp::Identity::from_reply(&reply),
-            Verdict::Retry { reason, .. } => return self.disconnect(at, reason),
-            Verdict::AuthFailed(error) | Verdict::Refused(error) | Verdict::Rejected(error)
+        let identity = match Disposition::of(reply) {
+            Disposition::Result(reply) => pontoon_resp::Identity::from_reply(&reply),
+            Disposition::Retry { reason, .. } => return self.disconnect(at, reason),
+            Disposition::AuthFailed(error) | Disposition::Refused(error) | Disposition::Rejected(error)
                 if !ErrorCode::UnknownCommand.begins(&error) =>
             {
                 return self.on_identity_refused(at, error);

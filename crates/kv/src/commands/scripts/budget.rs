@@ -86,11 +86,11 @@ impl Account {
 
 /// Returns the bounds of a running script. Its [`Account`] usually ends it sooner.
 pub(super) fn bounds(call: &Call) -> Bounds {
-    let (steps_max, trial_steps) = call.steps_max();
+    let (steps_max, step_limit) = call.steps_max();
     let share_bytes = (call.memory_bytes_max() / MEMORY_DIVISOR).max(Bounds::default().heap_bytes_max);
     Bounds {
         // A script that runs out of this cost has also exceeded its steps.
-        cost_max: (trial_steps.unwrap_or(steps_max).min(steps_max) + 2) * COST_PER_STEP,
+        cost_max: (step_limit.unwrap_or(steps_max).min(steps_max) + 2) * COST_PER_STEP,
         heap_bytes_max: if call.is_in_log() { call.memory_bytes_max() } else { share_bytes },
         block_bytes_max: share_bytes.max(call.value_bytes_max() + (64 << 10)),
         metering: if call.level() == FeatureLevel::FIRST { Metering::Level1 } else { Metering::Level2 },

@@ -47,8 +47,8 @@ pub(crate) struct Budget {
     pub(super) memory_end: u64,
     /// Memory that the running commands free when they end, including a script's heap.
     pub(super) working_bytes: u64,
-    /// The reduced step limit, if this is a trial run or the proposal has one.
-    pub(crate) trial_steps: Option<u64>,
+    /// The reduced step limit, for a dry run, a trial read or a proposal that has one.
+    pub(crate) step_limit: Option<u64>,
     /// Whether the request has exceeded its proposal's step limit.
     pub(crate) is_throttled: bool,
     /// Steps since the command last reported its progress.
@@ -97,7 +97,7 @@ impl Budget {
             steps_end: 0,
             memory_end: 0,
             working_bytes: 0,
-            trial_steps: None,
+            step_limit: None,
             is_throttled: false,
             unreported_steps: 0,
             reported_steps: 0,
@@ -261,9 +261,9 @@ impl Call<'_, '_> {
         self.limits.write_memory_max as usize
     }
 
-    /// Returns the maximum number of steps of a write, and the lower number of a trial.
+    /// Returns the maximum number of steps of a write, and the lower step limit, if any.
     pub(crate) fn steps_max(&self) -> (u64, Option<u64>) {
-        (self.limits.write_steps_max.into(), self.budget.trial_steps)
+        (self.limits.write_steps_max.into(), self.budget.step_limit)
     }
 
     /// Maximum size of a temporary buffer. A write may use half of its remaining memory, which

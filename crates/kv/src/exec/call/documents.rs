@@ -112,7 +112,7 @@ impl Call<'_, '_> {
 
     /// A request with a reduced step limit converts nothing, because that limit can't be extended.
     fn may_convert(&mut self, bytes: u64) -> Result<bool, Failure> {
-        Ok(self.budget.trial_steps.is_none()
+        Ok(self.budget.step_limit.is_none()
             && self.budget.converted_bytes + bytes <= self.limits.write_memory_max / ALLOWANCE_PARTS
             && self.has_room_for(bytes)?)
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use super::{
-    Client, Kind, Recorded, Server, Session, Verdict,
+    Client, Decision, Kind, Recorded, Server, Session,
     shares::{Held, Shares},
 };
 use crate::{
@@ -202,16 +202,16 @@ impl Sessions {
         }
         let (user, before, mut changed) = (client.user(), client.replies(), false);
         let outcome = match client.judge(write_id.seq, write_id.ack) {
-            Verdict::Refused(refusal) => return refuse(refusal),
-            Verdict::Recorded(recorded) => Outcome::Reply(recorded.reply(state)?),
+            Decision::Refused(refusal) => return refuse(refusal),
+            Decision::Recorded(recorded) => Outcome::Reply(recorded.reply(state)?),
             // Beyond its user's share, each session may still record one reply.
-            Verdict::Execute
+            Decision::Execute
                 if write_id.seq > client.floor.max(write_id.ack)
                     && !self.shares.may_store(write_id.sender.user, state.entry.disks_full()) =>
             {
                 return refuse(Refusal::OutsideWindow);
             }
-            Verdict::Execute => {
+            Decision::Execute => {
                 let outcome = execute(state)?;
                 let is_attempt = matches!(write_id.kind, WriteKind::Attempt { .. });
                 match &outcome {
@@ -255,12 +255,12 @@ impl Sessions {
     pub(crate) fn server(&mut self, request: Use, attempt: u32) -> Result<(), Refusal> {
         let Some(session) = self.by_id.get_mut(&request.session) else { return Err(Refusal::SessionUnknown) };
         let Kind::Server(server) = &mut session.kind else { return Err(Refusal::SessionUnknown) };
-        let (verdict, rose) = server.judge(request.seq, request.ack, attempt);
+        let (decision, rose) = server.judge(request.seq, request.ack, attempt);
         if rose {
             mark(request.session, &mut session.dirty, &mut self.dirty);
         }
         touch(request.session, session, request.now, &mut self.by_active, &mut self.dirty);
-        verdict
+        decision
     }
 
     /// Adds the records of all changed sessions to the batch.

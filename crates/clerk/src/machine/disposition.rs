@@ -4,7 +4,7 @@ use pontoon_resp::{ErrorCode, Reply, cluster};
 
 /// The implications of a reply for this attempt and for other attempts at the same request.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Verdict {
+pub enum Disposition {
     /// The request was executed, now or by an earlier attempt. This is its result.
     Result(Reply),
     /// The request is invalid and changed nothing. Every server would reject it.
@@ -33,38 +33,38 @@ pub enum Verdict {
     Unknown(String),
 }
 
-impl Verdict {
+impl Disposition {
     /// Classifies a reply. Errors are assumed to come from the server rather than from a script,
     /// which could return any text.
-    pub fn of(reply: Reply) -> Verdict {
+    pub fn of(reply: Reply) -> Disposition {
         use ErrorCode::*;
         let error = match reply {
             Reply::Error(error) => error.into_owned(),
-            result => return Verdict::Result(result),
+            result => return Disposition::Result(result),
         };
         match ErrorCode::of(&error) {
             // Errors of commands. The session has recorded them, or no server takes the request.
             Some(
                 Err | WrongType | NoGroup | BusyGroup | BusyKey | NotBusy | Corrupt | DiskFullScript
                 | OutOfMemory | Throttled | NoPassword | Protocol | ReplyTooLarge | UnknownCommand,
-            ) => Verdict::Rejected(error),
-            Some(ReplyLost | Incomplete) => Verdict::ReplyLost(error),
-            Some(NoAuth | WrongPass | NeedsTls) => Verdict::AuthFailed(error),
+            ) => Disposition::Rejected(error),
+            Some(ReplyLost | Incomplete) => Disposition::ReplyLost(error),
+            Some(NoAuth | WrongPass | NeedsTls) => Disposition::AuthFailed(error),
             Some(NoReplicas | ClusterDown | TryAgain | ReadOnly | NotReady | MaxClients) => {
-                Verdict::Retry { reason: error, elsewhere: true }
+                Disposition::Retry { reason: error, elsewhere: true }
             }
             // The reason is the same on every server. A later attempt may succeed.
             Some(OutsideWindow | TooManySessions | DiskFull) => {
-                Verdict::Retry { reason: error, elsewhere: false }
+                Disposition::Retry { reason: error, elsewhere: false }
             }
-            Some(Moved) if let Some(moved) = cluster::Moved::parse(&error) => Verdict::Moved(moved),
-            Some(SessionExpired) => Verdict::SessionExpired(error),
-            Some(Stale) => Verdict::Stale(error),
-            Some(Unknown) => Verdict::Unknown(error),
+            Some(Moved) if let Some(moved) = cluster::Moved::parse(&error) => Disposition::Moved(moved),
+            Some(SessionExpired) => Disposition::SessionExpired(error),
+            Some(Stale) => Disposition::Stale(error),
+            Some(Unknown) => Disposition::Unknown(error),
             // `NOPERM`, `OVERLIMIT`, or a code of a later version. No other error has changed
             // anything, but the session may not have recorded it. So it says nothing about earlier
             // attempts.
-            _ => Verdict::Refused(error),
+            _ => Disposition::Refused(error),
         }
     }
 }
