@@ -200,8 +200,9 @@ impl Interpreter {
     }
 
     /// Returns the memory retained between runs for libraries and compiled scripts, in bytes.
+    /// The standard libraries count once, as in Redis, although each level has its own copy.
     pub fn kept_bytes(&self) -> usize {
-        self.empty.bytes() + self.empty_at_level_1.bytes() + self.compiled_bytes
+        self.empty.bytes() + self.compiled_bytes
     }
 
     /// Drops all cached scripts and libraries. This never affects the result or cost of a later
