@@ -6,6 +6,7 @@
 //! 1. Any client may grow until the pool is three quarters full.
 //! 2. Beyond that, a client may only grow to an equal share of the free memory. Otherwise it waits.
 //! 3. The oldest waiting transfer may finish regardless, or a pool full of halves would deadlock.
+//!    If it stalls, the newest ones go first for a while, because others of its age may stall too.
 //! 4. While clients wait, those that exceed their share and make too little progress are closed.
 //!
 //! Some memory grows without asking, so the pool's owner must also enforce a hard limit.
@@ -54,6 +55,8 @@ pub struct Pool {
     /// When the line last formed.
     line_since: Option<Instant>,
     finisher: Option<Finisher>,
+    /// When a finisher last made too little progress.
+    stalled_at: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -158,7 +161,10 @@ impl Pool {
     /// Returns a waiting client to wake, whose memory is now granted. After any other call that
     /// changes the pool, call this until it returns `None`.
     pub fn admit(&mut self, now: Instant) -> Option<u64> {
-        let (&ticket, &(id, bytes)) = self.line.first_key_value()?;
+        let (&ticket, &(id, bytes)) = match self.stalled_at {
+            Some(time) if now < time + PROGRESS_PERIOD => self.line.last_key_value()?,
+            _ => self.line.first_key_value()?,
+        };
         if !self.allows(id, bytes) {
             if !self.needs_finisher(now) {
                 return None;
@@ -171,7 +177,7 @@ impl Pool {
     }
 
     /// Finds the clients whose situation has changed with time. This visits every client.
-    pub fn review(&self, now: Instant) -> Review {
+    pub fn review(&mut self, now: Instant) -> Review {
         let is_over = |since| now.saturating_duration_since(since) >= PROGRESS_PERIOD;
         let is_urgent = !self.line.is_empty() && self.line_since.is_some_and(is_over);
         let mut review = Review::default();
@@ -184,6 +190,9 @@ impl Pool {
             {
                 review.close.push(id);
             }
+        }
+        if review.close.iter().any(|id| self.is_finishing(*id)) {
+            self.stalled_at = Some(now);
         }
         review
     }

@@ -60,6 +60,20 @@ fn a_nearly_full_pool_waits_until_a_transfer_is_processed() {
     assert_eq!(pool.admit(now), Some(1));
 }
 
+#[test]
+fn a_new_transfer_does_not_wait_for_a_crowd_to_stall_in_turn() {
+    let (mut pool, now) = pool(&[1; 50]);
+    assert!((0..=50).all(|id| !pool.grow(id, MIB, now)));
+    assert_eq!(pool.admit(now), Some(0));
+    pool.set(0, Holding { bytes: 2 * MIB, progress: Some(0) }, now);
+    let now = now + PROGRESS_PERIOD;
+    assert_eq!(pool.review(now).close, [0]);
+    pool.remove(0);
+    assert_eq!(pool.admit(now), Some(50));
+    pool.remove(50);
+    assert_eq!(pool.admit(now + PROGRESS_PERIOD), Some(1), "old transfers don't starve");
+}
+
 /// A client that doubles its buffer whenever it's full.
 #[derive(Default)]
 struct Upload {
