@@ -1,5 +1,7 @@
 //! Clients that wait for a client on another server, and cluster-wide client queries.
 
+use std::{thread, time::Duration};
+
 use pontoon_resp::Reply;
 
 use crate::support::{Cluster, Connection, array, bulk, eventually, text, wait_until};
@@ -87,7 +89,8 @@ fn client_kill_maxage_closes_old_connections() {
 
 #[test]
 fn the_clients_of_all_servers_are_counted_and_listed() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &["--request-timeout", "40s"]);
+    cluster.await_leader();
     let mut subscribers: Vec<Connection> = (1..=3).map(|server| cluster.connect(server)).collect();
     for subscriber in &mut subscribers {
         assert_eq!(subscriber.call(&["CLIENT", "SETNAME", "subscriber"]), Reply::Ok);
@@ -110,4 +113,20 @@ fn the_clients_of_all_servers_are_counted_and_listed() {
     let killed = client.call(&["CLIENT", "KILL", "SKIPME", "no"]);
     assert!(matches!(killed, Reply::Integer(1..)), "{killed:?}");
     assert_eq!(client.receive(), None);
+}
+
+#[test]
+fn client_kill_waits_for_a_slow_member() {
+    let cluster = Cluster::start(2, &["--request-timeout", "40s"]);
+    let (mut victim, mut operator) = (cluster.connect(2), cluster.connect(1));
+    let Reply::Integer(id) = victim.call(&["CLIENT", "ID"]) else { panic!("no id") };
+    wait_until("the victim is listed", || {
+        text(&operator.call(&["CLIENT", "LIST"])).contains(&format!("id={id} "))
+    });
+    cluster.pause(2);
+    operator.send(format!("CLIENT KILL ID {id}\r\n").as_bytes()).unwrap();
+    // `CLIENT LIST` would give up during this pause.
+    thread::sleep(Duration::from_millis(600));
+    cluster.resume(2);
+    assert_eq!(operator.receive(), Some(Reply::Integer(1)));
 }

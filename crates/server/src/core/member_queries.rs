@@ -1,7 +1,7 @@
 //! Scatter-gather queries to the other members, such as for `CLIENT LIST` and diagnostics.
 //!
 //! Queries use the peer connections. A member is omitted from the result if it's disconnected or
-//! doesn't respond within half a second.
+//! doesn't respond in time.
 
 use std::{
     collections::HashMap,
@@ -21,7 +21,7 @@ use tokio::{
 
 use super::CoreHandle;
 
-/// Timeout for the answers of all other members.
+/// The usual timeout for the answers of all other members.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// First element of a question, before its number and the words of a command.
@@ -62,7 +62,12 @@ impl MemberQueries {
     /// Makes all other members except for standbys execute a command, and returns the replies that
     /// arrive in time.
     pub(crate) async fn ask(&self, words: Vec<Bytes>) -> Vec<Reply> {
-        self.ask_some(&self.others(), words).await.into_iter().map(|(reply, _)| reply).collect()
+        self.ask_within(ANSWER_TIMEOUT, words).await
+    }
+
+    /// Like [`MemberQueries::ask`], with another timeout.
+    pub(crate) async fn ask_within(&self, limit: Duration, words: Vec<Bytes>) -> Vec<Reply> {
+        self.gather(&self.others(), limit, words).await.into_iter().map(|(reply, _)| reply).collect()
     }
 
     /// Like [`MemberQueries::ask`], but includes standbys, and returns the time that each reply
@@ -73,6 +78,10 @@ impl MemberQueries {
 
     /// Like [`MemberQueries::ask_timed`], but asks only these members.
     pub(crate) async fn ask_some(&self, others: &[NodeId], words: Vec<Bytes>) -> Vec<(Reply, Duration)> {
+        self.gather(others, ANSWER_TIMEOUT, words).await
+    }
+
+    async fn gather(&self, others: &[NodeId], limit: Duration, words: Vec<Bytes>) -> Vec<(Reply, Duration)> {
         let asked = Instant::now();
         if others.is_empty() {
             return Vec::new();
@@ -90,7 +99,7 @@ impl MemberQueries {
             }
         };
         // After a timeout, earlier answers still count.
-        let _ = timeout(ANSWER_TIMEOUT, all_answers).await;
+        let _ = timeout(limit, all_answers).await;
         replies
     }
 

@@ -38,7 +38,7 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
     help("client|help"),
     command("client|id", 2, OWN, Handler::Reply(id)).summary("Returns the id of the connection"),
     command("client|info", 2, OWN, Handler::Reply(info)).summary("Describes the connection"),
-    command("client|kill", -3, ALL, Handler::All(kill, add_killed))
+    command("client|kill", -3, ALL, Handler::AllPatiently(kill, add_killed))
         .audited()
         .takes("<ip:port> | [ID id] [TYPE type] [USER name] [ADDR ip:port] [LADDR ip:port] [MAXAGE seconds] [SKIPME YES|NO]")
         .summary("Closes connections"),
@@ -68,7 +68,7 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Controls invalidation messages for client-side caching"),
     command("client|trackinginfo", 2, OWN, Handler::Reply(tracking::info))
         .summary("Returns the options of CLIENT TRACKING"),
-    command("client|unblock", -3, ALL, Handler::All(unblock, any))
+    command("client|unblock", -3, ALL, Handler::AllPatiently(unblock, any))
         .takes("<id> [TIMEOUT|ERROR]")
         .summary("Unblocks a client that is waiting in a blocking command"),
     command("client|unpause", 2, ALL, Handler::Reply(unpause))

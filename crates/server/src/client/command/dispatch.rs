@@ -145,10 +145,21 @@ fn start(
     }
     match command.handler {
         Handler::Action(answer) | Handler::Slow(_, answer) => answer(words, state, service),
-        Handler::All(execute, combine) if service.members.are_needed() => {
+        Handler::All(execute, combine) | Handler::AllPatiently(execute, combine)
+            if service.members.are_needed() =>
+        {
             let own = execute(words, Some(state), service)?;
             let (members, words) = (service.members.clone(), copies(words));
-            Ok(later(async move { combine([own].into_iter().chain(members.ask(words).await).collect()) }))
+            // A proxy must get the reply before its own timeout.
+            let patience = matches!(command.handler, Handler::AllPatiently(..))
+                .then(|| service.settings.request_timeout / 2);
+            Ok(later(async move {
+                let others = match patience {
+                    Some(limit) => members.ask_within(limit, words).await,
+                    None => members.ask(words).await,
+                };
+                combine([own].into_iter().chain(others).collect())
+            }))
         }
         _ => answer(command, words, state, service).map(Action::Reply),
     }
@@ -180,7 +191,7 @@ pub(super) fn report(change: Change) -> Action {
 /// one that all servers execute.
 pub(crate) fn answer_member(words: &[Bytes], service: &Service) -> Option<Reply> {
     match words.first().and_then(|_| resolve(words).ok())?.handler {
-        Handler::All(execute, _) => execute(words, None, service).ok(),
+        Handler::All(execute, _) | Handler::AllPatiently(execute, _) => execute(words, None, service).ok(),
         _ => None,
     }
 }
@@ -196,7 +207,9 @@ pub(super) fn answer(
         Handler::Reply(answer) | Handler::Slow(answer, _) => answer(words, state, service),
         Handler::Action(_) => Err(Reject::NotInTransaction),
         // In a transaction, the reply can't wait for other servers.
-        Handler::All(execute, combine) => Ok(combine(vec![execute(words, Some(state), service)?])),
+        Handler::All(execute, combine) | Handler::AllPatiently(execute, combine) => {
+            Ok(combine(vec![execute(words, Some(state), service)?]))
+        }
         // Only COMMAND may come without a subcommand.
         Handler::Subcommands(_) => Ok(command_info::all(service.level())),
         Handler::Help => {

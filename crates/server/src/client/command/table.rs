@@ -34,6 +34,8 @@ pub(super) enum Handler {
     /// All servers execute the first function, and the second one combines their replies. The first
     /// function gets the state only on the client's own server.
     All(ExecuteForMember, Combine),
+    /// Like `All`, for a command that changes something, and so waits longer for a slow server.
+    AllPatiently(ExecuteForMember, Combine),
     /// The request's second word names one of these subcommands.
     Subcommands(&'static [ServerCommand]),
     /// A command that the second function may finish later. In a transaction, the first function
