@@ -18,7 +18,7 @@ import time
 
 from cluster import PEER, SERVERS, TOOLS, Programs, eventually, install, wait_for
 from faults import HOSTS
-from workloads import Result, Sample, Target, random_value
+from workloads import Sample, Target, random_value
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, RESET, SETTINGS, PING, GO_AWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
@@ -110,11 +110,6 @@ class Etcd(Target):
     def clients(self, workload):
         method = {"SET": "Put", "GET": "Range"}[workload.requests.split()[0]]
         return [Client(self, method) for _ in range(workload.clients)]
-
-    def run(self, workload, operations):
-        keys = random.choices(range(workload.keys), k=operations)
-        sample = call(self.clients(workload), iter(keys), workload.in_flight)
-        return Result(sample.seconds, sample.p99_ms)
 
     @contextlib.contextmanager
     def open(self, workload):

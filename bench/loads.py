@@ -139,3 +139,8 @@ def median(turns, figure):
     """Returns the median of a field of `Turn`, or None if the load doesn't measure it."""
     figures = [getattr(turn, figure) for turn in turns]
     return None if None in figures else statistics.median(figures)
+
+
+def spread(turns, figure):
+    """Formats the largest deviation of a turn from the median."""
+    return f"±{max(abs(getattr(turn, figure) / median(turns, figure) - 1) for turn in turns):.0%}"

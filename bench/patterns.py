@@ -15,7 +15,7 @@ from cluster import Cluster, encode, eventually
 from pages import markdown, two_digits
 from workloads import MILLION, RELEASE, TOKEN_BUCKET, Sample, Target, Workload, evalsha, items, scripts, store, strings
 
-PACE = rates.Pace(turns=3, seconds=0.25)
+PACE = rates.Pace(turns=3, seconds=2)
 IDLE_CPU_SHARE = 0.05
 SETTLING_SECONDS_MAX = 5
 
@@ -160,7 +160,7 @@ def flush(target):
 def row(options, targets, workload):
     turns = loads.take_turns(options, targets, workload, PACE)
     cells = {"pattern": workload.title, "pipeline": str(workload.in_flight)}
-    cells |= {f"{name}, µs": two_digits(loads.median(some, "cpu_us")) for name, some in turns.items()}
+    cells |= {f"{name}, µs": f"{proxied.cell(some, 'cpu_us')} {loads.spread(some, 'cpu_us')}" for name, some in turns.items()}
     if "Redis" in turns:
         cells["ratio"] = two_digits(rates.ratio(turns["Pontoon"], turns["Redis"], "cpu_us"))
     return cells

@@ -8,11 +8,11 @@ import os
 import pages
 import rates
 from cluster import PATIENT, Cluster, info, wait_for
-from loads import GET, JOB, SET, Replicated, fan_out, jobs, median, pace_of, read, reconnect, take_turns, write
+from loads import GET, JOB, SET, Replicated, fan_out, jobs, median, pace_of, read, reconnect, spread, take_turns, write
 from workloads import MILLION, RELEASE, TRANSACTION, Target, Workload, evalsha, scripts, store
 
 PROXY, DIRECT, REDIS, REPLICATED = "proxy", "direct", "Redis", "replicated"
-PACE = rates.Pace(turns=5, seconds=2)
+PACE = rates.Pace(turns=5, seconds=3)
 
 
 def hot_values(kilobytes):
@@ -86,7 +86,7 @@ def row(options, targets, workload):
     # BullMQ doesn't send `WAIT`.
     targets = {name: target for name, target in targets.items() if (name, workload.load) != (REPLICATED, jobs)}
     turns = take_turns(options, targets, workload, PACE)
-    cells = {name: " / ".join(cell(some, figure) for figure in ("rate", "p99_ms", "cpu_us")) for name, some in turns.items()}
+    cells = {name: f"{cell(some, 'rate')} {spread(some, 'rate')} / {cell(some, 'p99_ms')} / {cell(some, 'cpu_us')}" for name, some in turns.items()}
     for other, figure, label in (REPLICATED, "rate", "rate"), (options.reference, "rate", "rate"), (options.reference, "cpu_us", "CPU time"):
         if {PROXY, other} <= set(turns):
             cells[f"{PROXY} / {other}, {label}"] = f"{rates.ratio(turns[PROXY], turns[other], figure):.2f}"

@@ -46,8 +46,6 @@ class Trial:
     turns: dict
     # The distance that was actually achieved.
     round_trip_ms: float
-    # The systems whose proxy was using a server in another zone at the end.
-    remote: list
     # The systems that served `LOCAL_GET` as an ordinary read.
     without_local_reads: list
 
@@ -132,7 +130,7 @@ def run_trial(options, starters, workloads, place, round_trip_ms):
             wait_for("the proxies to use their zone", lambda: options.short or not remote(), SETTLE_SECONDS_MAX)
         for workload in workloads:
             turns[workload.title] = loads.take_turns(options, local if workload == LOCAL_GET else targets, workload, PACE)
-        return turns, measure_ms(), remote(), [name for name, system in systems.items() if not system.local]
+        return turns, measure_ms(), [name for name, system in systems.items() if not system.local]
 
 
 def measure(options, starters, workloads, place, round_trip_ms):

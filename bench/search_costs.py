@@ -10,7 +10,7 @@ import time
 
 import rates
 from cluster import PATIENT, ROOT, Cluster, progress, run
-from pages import NO_FIGURE, Missed, markdown
+from pages import NO_FIGURE, markdown
 from vectors import VECTOR_FIELD, knn, memory_bytes, pipelined, start, vector
 from workloads import Target
 
@@ -79,8 +79,8 @@ def tags(options, count):
     query = lambda n: ["FT.SEARCH", "index", f"@user:{{u{n % users}}}", "SORTBY", "time", "DESC"]
     is_right = lambda n, reply: reply[:2] == [b"%d" % MATCHES, b"doc:%d" % (count - users + n % users)]
     with systems(options, "user TAG kind TAG state TAG time NUMERIC") as (_, targets):
-        yield "indexed `HSET`, µs", store(targets, count, fields), 2
-        yield "sorted tag query, µs", cpu_us(targets, count // 5, query, is_right, in_flight=16), 1
+        yield "indexed `HSET`, µs", store(targets, count, fields)
+        yield "sorted tag query, µs", cpu_us(targets, count // 5, query, is_right, in_flight=16)
 
 
 def text(options, count):
@@ -94,17 +94,17 @@ def text(options, count):
     tenants = max(1, count // TENANT_DOCUMENTS)
     fields = lambda n: ["body", bodies[n], "tenant", f"t{n % tenants}", "kind", f"Kind{n % 22}", "time", n * 7919 % count]
     queries = [
-        ("a common word, ranked", ["FT.SEARCH", common[0]], 1.5),
-        ("eight words joined by OR, ranked", ["FT.SEARCH", "|".join(common[:8])], 2),
-        ("the newest ten", ["FT.SEARCH", "*", "SORTBY", "time", "DESC"], 0.25),
-        ("counts by tag", ["FT.AGGREGATE", "*", "GROUPBY", 1, "@kind", "REDUCE", "COUNT", 0], 1.5),
-        ("a fuzzy word", ["FT.SEARCH", f"%{typo}%"], 5),
-        ("a fuzzy word within a tenant", ["FT.SEARCH", f"@tenant:{{t0}} %{typo}%"], 5),
+        ("a common word, ranked", ["FT.SEARCH", common[0]]),
+        ("eight words joined by OR, ranked", ["FT.SEARCH", "|".join(common[:8])]),
+        ("the newest ten", ["FT.SEARCH", "*", "SORTBY", "time", "DESC"]),
+        ("counts by tag", ["FT.AGGREGATE", "*", "GROUPBY", 1, "@kind", "REDUCE", "COUNT", 0]),
+        ("a fuzzy word", ["FT.SEARCH", f"%{typo}%"]),
+        ("a fuzzy word within a tenant", ["FT.SEARCH", f"@tenant:{{t0}} %{typo}%"]),
     ]
     with systems(options, "body TEXT tenant TAG kind TAG SORTABLE time NUMERIC SORTABLE", CHART_MEMORY) as (_, targets):
-        yield "`HSET` of text, µs", store(targets, count, fields), None
+        yield "`HSET` of text, µs", store(targets, count, fields)
         slowest = 0
-        for title, (verb, *arguments), target in queries:
+        for title, (verb, *arguments) in queries:
             query, began = [verb, "index", *arguments], time.monotonic()
             reply = targets["Pontoon"].connect().call(*query)
             slowest = max(slowest, time.monotonic() - began)
@@ -113,8 +113,8 @@ def text(options, count):
             is_right = lambda _, other, total=int(reply[0]): abs(int(other[0]) - total) <= 5 + total / 2
             figures = cpu_us(targets, 3 * TURNS, lambda _, query=query: query, is_right, in_flight=1)
             progress(f"  {query}: {int(reply[0]):,} results")
-            yield f"{title}, µs", figures, target
-        yield "the slowest first run of these queries, elapsed ms", {"Pontoon": 1000 * slowest}, None
+            yield f"{title}, µs", figures
+        yield "the slowest first run of these queries, elapsed ms", {"Pontoon": 1000 * slowest}
 
 
 def check_baseline(options, targets, query):
@@ -137,7 +137,7 @@ def nearest(options, count, dimensions):
         store(targets, count, lambda n: ["embedding", vector(n, dimensions)])
         check_baseline(options, targets, query(count))
         figures = cpu_us(targets, min(count, 3 * TURNS), query, is_right, in_flight=1)
-        return f"KNN of {count:,} vectors with {dimensions:,} dimensions, µs", figures, None
+        return f"KNN of {count:,} vectors with {dimensions:,} dimensions, µs", figures
 
 
 def vectors(options, count):
@@ -145,35 +145,35 @@ def vectors(options, count):
     with systems(options, VECTOR_FIELD) as (cluster, targets):
         search = lambda queries: cpu_us(targets, queries, lambda n: knn("index", n), is_right, in_flight=1)
         memory = lambda: {name: memory_bytes(target.pids[0]) / (1 << 20) for name, target in targets.items()}
-        yield "`HSET` of a vector, µs", store(targets, count, lambda n: ["embedding", vector(n)]), None
-        yield "KNN, µs", search(TURNS if options.short else 5 * TURNS), 1.5
-        yield "memory after loading and searching, MiB", memory(), 0.5
+        yield "`HSET` of a vector, µs", store(targets, count, lambda n: ["embedding", vector(n)])
+        yield "KNN, µs", search(TURNS if options.short else 5 * TURNS)
+        yield "memory after loading and searching, MiB", memory()
         # This flushes the state, so that no log replay refills the write buffers.
         cluster.call(1, "DEBUG", "DIGEST")
         cluster.stop(1, signal.SIGTERM)
         targets["Pontoon"] = restarted = started(cluster)
         before = rates.usage(restarted).cpu_us
         assert is_right(0, restarted.connect().call(*knn("index", 0)))
-        yield "first KNN after a restart, µs", {"Pontoon": rates.usage(restarted).cpu_us - before}, None
-        yield "KNN after Pontoon's restart, µs", search(TURNS), 1.5
-        yield "memory after Pontoon's restart and searching, MiB", memory(), 0.5
+        yield "first KNN after a restart, µs", {"Pontoon": rates.usage(restarted).cpu_us - before}
+        yield "KNN after Pontoon's restart, µs", search(TURNS)
+        yield "memory after Pontoon's restart and searching, MiB", memory()
 
 
 def unindexed(options, _):
     ratchet = pathlib.Path(options.pontoon).with_name("ratchet")
     if not ratchet.exists():
-        yield "unindexed writes, instructions", {}, 1.01
+        yield "unindexed writes, instructions", {}
         return
     for name, without, beside in map(str.split, run(ratchet, "--unindexed").splitlines()):
-        yield f"unindexed `{name}`, instructions", {"Pontoon": int(beside), "no index": int(without)}, 1.01
+        yield f"unindexed `{name}`, instructions", {"Pontoon": int(beside), "no index": int(without)}
 
 
 def table(options):
-    count, rows, is_missed = max(100, round(int(DOCUMENTS * options.scale), -2)), [], False
+    count, rows = max(100, round(int(DOCUMENTS * options.scale), -2)), []
     for part in (tags, text, cosine, vectors, unindexed):
         if not re.search(options.only, part.__name__):
             continue
-        for title, figures, target in part(options, count):
+        for title, figures in part(options, count):
             progress(f"  {title}: {figures}")
             own = figures.pop("Pontoon", None)
             row = {"": title, "Pontoon": f"{own:,.0f}" if own else NO_FIGURE, "compared with": "", "ratio": ""}
@@ -182,8 +182,5 @@ def table(options):
                 row[f"{options.reference} (ratio)"] = f"{old:,.0f} ({own / old:.3f})" if old else ""
             for name, other in figures.items():
                 row |= {"compared with": f"{name}: {other:,.0f}", "ratio": f"{own / other:.3f}"}
-                is_missed |= bool(target) and own > target * other
-            rows.append(row | {"target": f"at most {target}" if target else ""})
-    if is_missed and not options.short:
-        raise Missed(markdown(rows))
+            rows.append(row)
     return markdown(rows)

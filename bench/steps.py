@@ -134,8 +134,8 @@ def table(options):
     ratio, seconds = max(prices) / min(prices), max(prices) * steps_max / 1e6
     text = f"""{markdown(rows)}
 
-The most expensive step takes {ratio:.1f} times as long as the cheapest (target: at most {RATIO_MAX}).
-At that rate, the default of {steps_max:,} steps takes {seconds:.1f} s (target: at most {SECONDS_MAX})."""
+The most expensive step takes {ratio:.1f} times as long as the cheapest.
+At that rate, the default of {steps_max:,} steps takes {seconds:.1f} s."""
     if (ratio > RATIO_MAX or seconds > SECONDS_MAX) and not options.short:
         raise Missed(text)
     return text

@@ -21,8 +21,7 @@ COLUMNS = {
     REDIS: "Redis 8.8: one server",
 }
 SHAPES = {"one connection": (1, 1), "500 connections": (500, 1), "50 connections, pipelines of 16": (50, 16)}
-# Writes run for longer, so that their turns include flushes.
-PACES = {loads.read: rates.Pace(turns=5, seconds=0.5), loads.write: rates.Pace(turns=5, seconds=2)}
+PACE = rates.Pace(turns=3, seconds=4)
 WORKLOADS = [
     dataclasses.replace(workload.shaped(*shape), title=f"{workload.title}, {title}")
     for workload in (loads.GET, loads.SET)
@@ -39,11 +38,10 @@ def throughput(options):
     with rates.started(options, {name: known[name] for name in COLUMNS}) as targets:
         store([target for name, target in targets.items() if name != ETCD], workloads)
         for workload in workloads:
-            turns = loads.take_turns(options, targets, workload, PACES[workload.load])
-            cells = {COLUMNS[name]: f"{cell(some, 'rate')} ({cell(some, 'p99_ms')} ms)" for name, some in turns.items()}
+            turns = loads.take_turns(options, targets, workload, PACE)
+            cells = {COLUMNS[name]: f"{cell(some, 'rate')} {loads.spread(some, 'rate')} ({cell(some, 'p99_ms')} ms)" for name, some in turns.items()}
             rows.append({"requests per second (p99 latency)": workload.title, **cells})
-    reads, writes = (loads.pace_of(options, pace) for pace in PACES.values())
-    notes = f"Medians of {reads.turns} turns of {reads.seconds:g} s for reads and {writes.seconds:g} s for writes."
+    notes = f"{loads.pace_of(options, PACE)} The percentages show the furthest turn."
     notes += " Latency is measured to the last reply of a pipeline, including Redis's `WAIT`."
     return f"{pages.markdown(rows)}\n\n{notes} Pontoon's figures are from {pages.build(options.pontoon)}."
 

@@ -1,6 +1,5 @@
 """Benchmark workloads. Each one defines the requests, data and clients for one table row."""
 
-import csv
 import dataclasses
 import hashlib
 import itertools
@@ -9,7 +8,7 @@ import random
 from collections.abc import Callable
 from subprocess import PIPE, Popen
 
-from cluster import ROOT, TOOLS, Connection, encode, run
+from cluster import ROOT, TOOLS, Connection, encode
 
 MILLION = 1_000_000
 # 256 bytes. The random numbers make each value unique, and compressible to about half.
@@ -17,8 +16,6 @@ VALUE = "data" + "#" * 21
 SHORT_VALUE = os.urandom(16).hex()
 ITEMS_PER_COMMAND = 1_000
 STORING_IN_FLIGHT = 16
-# The maximum growth in operations from one run to the next.
-GROWTH_MAX = 30
 
 RELEASE = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
 TOKEN_BUCKET = """
@@ -28,12 +25,6 @@ local tokens = math.min(100, (tonumber(bucket[1]) or 100) + now - (tonumber(buck
 if tokens < 1 then return 0 end
 redis.call('HSET', KEYS[1], 'tokens', tokens - 1, 'time', now)
 return 1"""
-
-
-@dataclasses.dataclass
-class Result:
-    seconds: float
-    p99_ms: float | None = None
 
 
 @dataclasses.dataclass
@@ -68,20 +59,6 @@ class Target:
         """Connects the clients of a workload whose load is from loads.py."""
         return workload.load(self, workload)
 
-    def run(self, workload, operations):
-        return workload.load(self, workload, operations)
-
-
-def generate(target, workload, operations):
-    """Sends a single-command workload with redis-benchmark, which fails at the first error."""
-    [line] = workload.lines
-    command = ["redis-benchmark", "--csv", "-p", target.port, "-n", operations]
-    command += ["-c", workload.clients, "-P", workload.in_flight, "-r", workload.keys]
-    [report] = csv.DictReader(run(*command, *line.split()).splitlines())
-    # The rate is 0 if the requests took less than a millisecond.
-    rate = float(report["rps"])
-    return Result(operations / rate if rate else 0.001, float(report["p99_latency_ms"]))
-
 
 def bullmq(target, workload, operations):
     if not target.bullmq:
@@ -89,7 +66,7 @@ def bullmq(target, workload, operations):
         command = ["node", ROOT / "bench/bullmq.js", str(target.port), str(workload.clients)]
         target.bullmq = Popen(command, stdin=PIPE, stdout=PIPE, text=True, env=environment)
     print(operations, file=target.bullmq.stdin, flush=True)
-    return Result(float(target.bullmq.stdout.readline()))
+    return float(target.bullmq.stdout.readline())
 
 
 def items(command, item):
@@ -129,7 +106,7 @@ class Workload:
     keys: int = 100_000
     clients: int = 50
     in_flight: int = 16
-    load: Callable = generate
+    load: Callable | None = None
     database: int = 0
 
     @property
@@ -146,7 +123,7 @@ class Workload:
 
 GET = Workload("`GET`", "GET key:#", strings)
 SET = Workload("`SET`", f"SET key:# {VALUE}", strings)
-JOB = Workload("BullMQ job", "", in_flight=1, load=bullmq)
+JOB = Workload("BullMQ job", "", in_flight=1)
 TRANSACTION = "MULTI; INCR orders; SET last v; LPUSH recent v; LTRIM recent 0 99; GET orders; EXEC"
 
 
@@ -161,13 +138,3 @@ def store(targets, workloads):
             for connection in connections:
                 for _ in batch:
                     connection.read()
-
-
-def runs(target, workload, seconds):
-    """Yields the operation count and result of successive runs, each sized to take about `seconds`."""
-    operations = step = workload.clients * workload.in_flight
-    while True:
-        result = target.run(workload, operations)
-        yield operations, result
-        growth = seconds / max(result.seconds, seconds / GROWTH_MAX)
-        operations = max(1, round(operations * growth / step)) * step

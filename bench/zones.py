@@ -177,7 +177,7 @@ def table(options):
     columns, rows, is_missed = [*LEADERS, *(f"etcd, {place}" for place in LEADERS)], [], False
     for title, (_, *targets) in ROWS.items():
         cells = {column: f"{trips[title][column]:.2f}" if column in trips[title] else "-" for column in columns}
-        rows.append({"round trips": title, **cells, "targets": ", ".join(map(str, targets))})
+        rows.append({"round trips": title, **cells})
         is_missed |= any(trips[title][place] > target + TOLERANCE for place, target in zip(LEADERS, targets))
     if is_missed and not options.short:
         raise Missed(markdown(rows))

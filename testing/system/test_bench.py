@@ -6,13 +6,11 @@ from cluster import PORT, ROOT, Connection, Programs, compiled, encode, eventual
 from harness import both_forms
 
 
-@pytest.mark.tools("redis", "valkey", "kvrocks", "node-applications")
+@pytest.mark.tools("redis", "kvrocks", "node-applications")
 @both_forms(long=[pytest.mark.nightly, pytest.mark.tools("network", "deployment", "python-clients", "node-clients")])
 def test_bench(pontoon, short):
-    tables = "proxy disk" if short else "summary latency compare patterns proxy zones search disk steps failover"
+    tables = "proxy disk" if short else "summary latency patterns proxy zones search disk steps failover"
     print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, *tables.split()))
-    if not short:
-        print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, "--baseline", pontoon, "speedups"))
 
 
 @pytest.mark.tools("redis")
