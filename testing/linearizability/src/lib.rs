@@ -16,7 +16,7 @@
 //!     operation(1, Action::Put("new".into()), 0, 1, Response::Done),
 //!     operation(2, Action::Get, 2, 3, Response::Value(None)), // a stale read
 //! ];
-//! let CheckResult::Violation(conflict) = check(&history) else { panic!("the stale read is missed") };
+//! let CheckResult::Violation(conflict) = check(&history) else { panic!("no violation") };
 //! assert_eq!(
 //!     conflict.to_string(),
 //!     r#"key "k": no order of the operations agrees with their times and results
@@ -54,8 +54,8 @@
 //! These constraints are this crate's own, and make most searches short.
 //!
 //! The search ends after a fixed number of steps, with the same result on every machine. Treat
-//! [`CheckResult::Undecided`] as a failed test, and make the history easier: use more keys or unique
-//! values.
+//! [`CheckResult::Undecided`] as a failed test, and make the history easier: use more keys or
+//! unique values.
 
 mod conflict;
 mod constraints;
