@@ -37,6 +37,7 @@ mod relay;
 mod router;
 mod scripts;
 mod sessions;
+mod subscriptions;
 mod timing;
 
 pub use driver::{Listener, Proxy, Settings, bind_port};

@@ -64,7 +64,7 @@ pub use self::{
     link::LinkEnd,
     pipelines::{PipelineLimits, Pipelines, Seat, Sharing},
 };
-use crate::{Router, sessions::RelayId};
+use crate::{Router, sessions::RelayId, timing::TICK};
 
 /// Limits on the number and size of unanswered requests, beyond which the client has to wait.
 const REQUESTS_MAX: u64 = 1024;
@@ -181,11 +181,12 @@ impl Relay {
     /// Returns when to call [`advance`](Relay::advance) next, or `None` if no timer is pending.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
         let active = self.lanes.active();
-        if self.lanes.others().is_empty() && self.hangup.is_none() {
+        if self.lanes.others().is_empty() && self.hangup.is_none() && self.client.inbox.is_empty() {
             return active.wake_at(now, router);
         }
         let hangup = self.hangup.as_ref().and_then(|hangup| hangup.wake_at(now));
-        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(hangup).min()
+        let held = self.holds_read(now).then(|| now + TICK);
+        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(hangup).chain(held).min()
     }
 
     /// Returns the client's input and output buffers.
@@ -329,6 +330,13 @@ impl Relay {
             {
                 if !self.is_authenticated() && is_word(&request.words, 0, PROXY) {
                     request.answer(NO_AUTH);
+                }
+                let (pending, login) = (&mut env.router.subscriptions, || self.client.context.login_digest());
+                if request.kind.only_reads() && pending.may_delay(&request.words) {
+                    request.precedence = pending.delay(&request.words, login(), env.now).map(Box::new);
+                    is_direct = false;
+                } else if request.subscribes() {
+                    request.precedence = Some(Box::new(pending.add(&request.words[1..], login(), env.now)));
                 }
                 is_direct &= !request.scope.is_wide();
                 if is_direct {

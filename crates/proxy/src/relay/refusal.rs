@@ -87,7 +87,7 @@ impl Lane {
                 client.lifecycle.abort();
             }
         }
-        if first.is_subscription() && !first.words[0].to_ascii_lowercase().ends_with(b"unsubscribe") {
+        if first.subscribes() {
             self.cursor = Cursor::Missed;
         }
         first.answer(reply.clone());

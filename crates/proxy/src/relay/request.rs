@@ -13,6 +13,7 @@ use super::{
     context::Transaction,
     place::{Scope, is_word},
 };
+use crate::subscriptions::Precedence;
 
 /// Memory of a word in addition to its bytes.
 const WORD_OVERHEAD_BYTES: usize = 48;
@@ -39,6 +40,7 @@ pub(super) struct PendingRequest {
     pub(super) progress: Progress,
     /// The open transaction that this request continues, carried here while it moves between lanes.
     pub(super) transaction: Option<Box<Transaction>>,
+    pub(super) precedence: Option<Box<Precedence>>,
 }
 
 /// The outcome of a request's attempts so far. Timestamps refer to the first attempt.
@@ -153,6 +155,7 @@ impl PendingRequest {
             seq: None,
             progress: Progress::New,
             transaction: None,
+            precedence: None,
         }
     }
 
@@ -186,6 +189,16 @@ impl PendingRequest {
     /// Whether the request begins or ends subscriptions.
     pub(super) fn is_subscription(&self) -> bool {
         self.policy.response_policy() == Some(ResponsePolicy::Subscription)
+    }
+
+    /// Whether the request begins subscriptions.
+    pub(super) fn subscribes(&self) -> bool {
+        self.is_subscription() && !self.words[0].to_ascii_lowercase().ends_with(b"unsubscribe")
+    }
+
+    /// Whether the request is a read that must let a [subscription](crate::subscriptions) go first.
+    pub(super) fn awaits_subscription(&self, now: Duration) -> bool {
+        matches!(self.precedence.as_deref(), Some(Precedence::After(wait)) if !wait.is_over(now))
     }
 
     /// Whether the request is safe to retry. Servers refuse retries of administrative commands.

@@ -8,6 +8,8 @@
 //! - After a split, the lanes drain before the new shard gets a request, so that nothing can
 //!   overtake an earlier request that the old shard redirects.
 
+use std::time::Duration;
+
 use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
 use pontoon_resp::cluster::{ShardId, Slot};
 
@@ -48,7 +50,16 @@ impl Relay {
         }
     }
 
+    /// Whether a read is waiting for a subscription. It doesn't hold up the rest of a pipeline.
+    pub(super) fn holds_read(&self, now: Duration) -> bool {
+        let mut inbox = self.client.inbox.iter();
+        inbox.next().is_some_and(|first| first.awaits_subscription(now)) && inbox.next().is_none()
+    }
+
     fn steer_first(&mut self, env: &mut Env) -> bool {
+        if self.holds_read(env.now) {
+            return false;
+        }
         let (is_drained, independent) =
             (self.is_drained(), Mode::Independent { shards: env.router.shard_count() });
         if is_drained {

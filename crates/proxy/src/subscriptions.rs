@@ -1,0 +1,85 @@
+//! The subscriptions that clients have sent, and that no server has confirmed yet.
+//!
+//! To await a result, Celery 5.7 subscribes to the channel that has its key's name, and at once
+//! reads the key on another connection. Redis executes these in order, but here each subscription
+//! change takes a commit, so a burst falls behind, and a result can fall between the read and the
+//! subscription. A read therefore waits for its own login's earlier subscription to its key's name.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use bytes::Bytes;
+
+use crate::logins::LoginDigest;
+
+/// Further or longer names delay no reads.
+const NAMES_MAX: usize = 4096;
+const NAME_BYTES_MAX: usize = 256;
+/// The longest delay of a read, which must stay well below a client's timeout.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+/// An older subscription delays no more reads, because its connection may be stuck.
+const AGE_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(crate) struct PendingSubscriptions {
+    by_name: BTreeMap<Bytes, (Option<LoginDigest>, Wait)>,
+}
+
+/// A request's part in the ordering of reads and subscriptions.
+#[derive(Debug)]
+pub(crate) enum Precedence {
+    /// A subscription, which releases its reads when it's dropped.
+    Before { _alive: Arc<()> },
+    /// A read that waits.
+    After(Wait),
+}
+
+#[derive(Debug)]
+pub(crate) struct Wait {
+    subscription: Weak<()>,
+    until: Duration,
+}
+
+impl Wait {
+    pub(crate) fn is_over(&self, now: Duration) -> bool {
+        self.subscription.strong_count() == 0 || self.until <= now
+    }
+}
+
+impl PendingSubscriptions {
+    /// Records a request that subscribes to these names.
+    pub(crate) fn add(&mut self, names: &[Bytes], login: Option<LoginDigest>, now: Duration) -> Precedence {
+        let alive = Arc::new(());
+        let room = NAMES_MAX - self.by_name.len();
+        for name in names.iter().filter(|name| name.len() <= NAME_BYTES_MAX).take(room) {
+            let wait = Wait { subscription: Arc::downgrade(&alive), until: now + AGE_MAX };
+            // The name is a slice of the client's input.
+            self.by_name.insert(Bytes::copy_from_slice(name), (login, wait));
+        }
+        Precedence::Before { _alive: alive }
+    }
+
+    /// Whether a read with these words might have to wait.
+    pub(crate) fn may_delay(&self, read: &[Bytes]) -> bool {
+        read.get(1).is_some_and(|key| self.by_name.contains_key(key))
+    }
+
+    /// Returns the wait of a read that has just arrived, if any.
+    pub(crate) fn delay(
+        &self,
+        read: &[Bytes],
+        login: Option<LoginDigest>,
+        now: Duration,
+    ) -> Option<Precedence> {
+        let (_, wait) =
+            self.by_name.get(read.get(1)?).filter(|(own, wait)| *own == login && !wait.is_over(now))?;
+        Some(Precedence::After(Wait { subscription: wait.subscription.clone(), until: now + WAIT_MAX }))
+    }
+
+    pub(crate) fn forget_ended(&mut self, now: Duration) {
+        self.by_name.retain(|_, (_, wait)| !wait.is_over(now));
+    }
+}
