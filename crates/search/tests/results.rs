@@ -73,6 +73,22 @@ fn textbook_score(all: &[Vec<&str>], document: &[&str], stem: &str) -> f64 {
 }
 
 #[test]
+fn a_rare_word_ranks_first_although_old_documents_differ() {
+    let mut index = MemoryIndex::new("a TEXT b TEXT c TEXT");
+    for id in 0..5000 {
+        index.insert(
+            id,
+            match id {
+                ..1100 => "a hat b x c x",
+                1100..2200 => "a hat b hat c hat",
+                _ => "a new b new c new",
+            },
+        );
+    }
+    assert_eq!(index.search("hat|new NOCONTENT LIMIT 0 1"), "5000: 1100");
+}
+
+#[test]
 fn a_word_counts_once_per_remaining_document() {
     for_seeds(0..short_or_long(6, 120), |seed| {
         let rng = &mut Rng::new(seed);

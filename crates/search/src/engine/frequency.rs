@@ -9,6 +9,8 @@ use crate::{Meter, Result};
 /// Number of postings of each list from which the overlap of lists is measured. Reading them all
 /// would make a query with a narrow filter as slow as its most common word.
 const SAMPLE: usize = 1024;
+/// Number of places that a sample is spread over, because old and new documents may differ.
+const WINDOWS: usize = 8;
 /// Number of postings that are searched for removed documents at once.
 const BATCH: usize = 64;
 /// Memory of an id, in a vector that grows by doubling.
@@ -28,23 +30,59 @@ pub(super) fn document_frequency(context: &mut Context, names: &[Vec<u8>], lengt
         return Ok(postings as f64);
     }
 
-    // The sample has all postings up to `last_id`.
-    let (mut ids, mut last_id) = (Vec::new(), u64::MAX);
+    if lengths.iter().all(|length| *length <= SAMPLE as u64) {
+        let sample = sample(context, names, lengths, 0, SAMPLE + 1)?;
+        return Ok(sample.documents as f64);
+    }
+
+    // Each window stands for an equal part of all postings, and starts in the middle of it.
+    let part = lengths.iter().fold(0, |sum: u64, length| sum.saturating_add(*length)) / WINDOWS as u64;
+    let (mut position, mut ratios) = (part / 2, Vec::new());
     for (name, length) in lists() {
-        let sample = context.index.postings(name, (0, 0), SAMPLE)?;
-        context.hold(ID_BYTES * sample.len())?;
-        ids.extend(sample.iter().map(|posting| posting.id));
-        if let Some(last) = sample.last().filter(|_| *length > SAMPLE as u64) {
+        while position < *length {
+            let first =
+                context.index.postings_at(name, position..position + 1)?.first().map_or(0, |it| it.id);
+            let sample = sample(context, names, lengths, first, SAMPLE / WINDOWS)?;
+            ratios.extend((sample.postings > 0).then(|| sample.documents as f64 / sample.postings as f64));
+            position = position.saturating_add(part);
+        }
+        position -= length;
+    }
+    let ratio = ratios.iter().sum::<f64>() / ratios.len().max(1) as f64;
+    Ok((postings as f64 * ratio).max(longest as f64))
+}
+
+/// The remaining documents in a range of ids, and their postings.
+struct Sample {
+    documents: usize,
+    postings: usize,
+}
+
+/// Reads up to `count` postings of each list from `first_id` on, and counts those in the range of
+/// ids that is complete in all lists.
+fn sample(
+    context: &mut Context,
+    names: &[Vec<u8>],
+    lengths: &[u64],
+    first_id: u64,
+    count: usize,
+) -> Result<Sample> {
+    let (mut ids, mut last_id) = (Vec::new(), u64::MAX);
+    for (name, _) in names.iter().zip(lengths).filter(|(_, length)| **length > 0) {
+        let batch = context.index.postings(name, (0, first_id), count)?;
+        context.hold(ID_BYTES * batch.len())?;
+        ids.extend(batch.iter().map(|posting| posting.id));
+        if let Some(last) = batch.get(count - 1) {
             last_id = last_id.min(last.id);
         }
     }
     context.release(ID_BYTES * ids.len());
     ids.retain(|id| *id <= last_id && !context.is_removed(*id));
-    let sampled = ids.len().max(1);
+    let postings = ids.len();
     // The stable sort merges the sorted runs.
     ids.sort();
     ids.dedup();
-    Ok((postings as f64 * ids.len() as f64 / sampled as f64).max(longest as f64))
+    Ok(Sample { documents: ids.len(), postings })
 }
 
 /// Counts the postings of a list that are only waiting to be purged.
