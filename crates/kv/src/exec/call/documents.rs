@@ -1,4 +1,4 @@
-//! Chooses the layout in which a command stores JSON, so that the layout never causes a refusal.
+//! Chooses the layout in which a command stores JSON, so that splitting never causes a refusal.
 //!
 //! Splitting takes extra space, so it's skipped if the disks or the database are short of room.
 //! *Converting* a value that was stored unsplit is work that the client hasn't asked for, so it has
