@@ -64,7 +64,7 @@ pub use self::{
     link::LinkEnd,
     pipelines::{PipelineLimits, Pipelines, Seat, Sharing},
 };
-use crate::{Router, sessions::RelayId, timing::TICK};
+use crate::{Router, sessions::RelayId, subscriptions::Precedence, timing::TICK};
 
 /// Limits on the number and size of unanswered requests, beyond which the client has to wait.
 const REQUESTS_MAX: u64 = 1024;
@@ -90,6 +90,7 @@ pub struct Relay {
     has_used_keys: bool,
     arrival: Arrival,
     hangup: Option<Box<Hangup>>,
+    precedence: Option<Box<Precedence>>,
 }
 
 /// The current time and the router, borrowed for one step of a relay.
@@ -120,6 +121,7 @@ impl Relay {
             has_used_keys: false,
             arrival: Arrival::Silent,
             hangup: None,
+            precedence: None,
         }
     }
 
@@ -134,6 +136,7 @@ impl Relay {
         if !env.router.is_unsharded() {
             self.review_lanes(env);
         }
+        self.precedence.take_if(|own| own.on_answered(self.client.reorder.next));
 
         // 2. The replies may have dropped a link, ended the connection or completed a login. Each
         // of these decides whether more requests are accepted, and under which limits.
@@ -181,7 +184,7 @@ impl Relay {
     /// Returns when to call [`advance`](Relay::advance) next, or `None` if no timer is pending.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
         let active = self.lanes.active();
-        if self.lanes.others().is_empty() && self.hangup.is_none() && self.client.inbox.is_empty() {
+        if self.lanes.others().is_empty() && self.hangup.is_none() && self.precedence.is_none() {
             return active.wake_at(now, router);
         }
         let hangup = self.hangup.as_ref().and_then(|hangup| hangup.wake_at(now));
@@ -331,14 +334,14 @@ impl Relay {
                 if !self.is_authenticated() && is_word(&request.words, 0, PROXY) {
                     request.answer(NO_AUTH);
                 }
-                let (pending, login) = (&mut env.router.subscriptions, || self.client.context.login_digest());
-                if request.kind.only_reads() && pending.may_delay(&request.words) {
-                    request.precedence = pending.delay(&request.words, login(), env.now).map(Box::new);
+                let may_wait =
+                    request.kind.only_reads() && env.router.subscriptions.may_delay(&request.words);
+                if request.scope.is_wide() || may_wait {
                     is_direct = false;
-                } else if request.subscribes() {
-                    request.precedence = Some(Box::new(pending.add(&request.words[1..], login(), env.now)));
+                    if may_wait || request.subscribes() {
+                        self.note_precedence(&request, env);
+                    }
                 }
-                is_direct &= !request.scope.is_wide();
                 if is_direct {
                     self.lanes.active_mut().queue.push(request);
                     self.lanes.active_mut().on_request(&mut self.client, env);

@@ -6,7 +6,7 @@
 //! subscription. A read therefore waits for its own login's earlier subscription to its key's name.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, VecDeque},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -28,13 +28,22 @@ pub(crate) struct PendingSubscriptions {
     by_name: BTreeMap<Bytes, (Option<LoginDigest>, Wait)>,
 }
 
-/// A request's part in the ordering of reads and subscriptions.
-#[derive(Debug)]
-pub(crate) enum Precedence {
-    /// A subscription, which releases its reads when it's dropped.
-    Before { _alive: Arc<()> },
-    /// A read that waits.
-    After(Wait),
+/// A relay's part in the ordering of reads and subscriptions. Requests are identified by position.
+#[derive(Debug, Default)]
+pub(crate) struct Precedence {
+    /// Unanswered subscriptions. Dropping one releases its reads.
+    pub(crate) subscriptions: VecDeque<(u64, Arc<()>)>,
+    /// The latest read that had to wait.
+    pub(crate) read: Option<(u64, Wait)>,
+}
+
+impl Precedence {
+    /// Forgets the requests before `position`, and returns whether none is left.
+    pub(crate) fn on_answered(&mut self, position: u64) -> bool {
+        while self.subscriptions.pop_front_if(|(own, _)| *own < position).is_some() {}
+        self.read.take_if(|(own, _)| *own < position);
+        self.subscriptions.is_empty() && self.read.is_none()
+    }
 }
 
 #[derive(Debug)]
@@ -50,8 +59,8 @@ impl Wait {
 }
 
 impl PendingSubscriptions {
-    /// Records a request that subscribes to these names.
-    pub(crate) fn add(&mut self, names: &[Bytes], login: Option<LoginDigest>, now: Duration) -> Precedence {
+    /// Records a request that subscribes to these names, until the result is dropped.
+    pub(crate) fn add(&mut self, names: &[Bytes], login: Option<LoginDigest>, now: Duration) -> Arc<()> {
         let alive = Arc::new(());
         let room = NAMES_MAX - self.by_name.len();
         for name in names.iter().filter(|name| name.len() <= NAME_BYTES_MAX).take(room) {
@@ -59,7 +68,7 @@ impl PendingSubscriptions {
             // The name is a slice of the client's input.
             self.by_name.insert(Bytes::copy_from_slice(name), (login, wait));
         }
-        Precedence::Before { _alive: alive }
+        alive
     }
 
     /// Whether a read with these words might have to wait.
@@ -68,15 +77,10 @@ impl PendingSubscriptions {
     }
 
     /// Returns the wait of a read that has just arrived, if any.
-    pub(crate) fn delay(
-        &self,
-        read: &[Bytes],
-        login: Option<LoginDigest>,
-        now: Duration,
-    ) -> Option<Precedence> {
+    pub(crate) fn delay(&self, read: &[Bytes], login: Option<LoginDigest>, now: Duration) -> Option<Wait> {
         let (_, wait) =
             self.by_name.get(read.get(1)?).filter(|(own, wait)| *own == login && !wait.is_over(now))?;
-        Some(Precedence::After(Wait { subscription: wait.subscription.clone(), until: now + WAIT_MAX }))
+        Some(Wait { subscription: wait.subscription.clone(), until: now + WAIT_MAX })
     }
 
     pub(crate) fn forget_ended(&mut self, now: Duration) {

@@ -13,7 +13,6 @@ use super::{
     context::Transaction,
     place::{Scope, is_word},
 };
-use crate::subscriptions::Precedence;
 
 /// Memory of a word in addition to its bytes.
 const WORD_OVERHEAD_BYTES: usize = 48;
@@ -40,7 +39,6 @@ pub(super) struct PendingRequest {
     pub(super) progress: Progress,
     /// The open transaction that this request continues, carried here while it moves between lanes.
     pub(super) transaction: Option<Box<Transaction>>,
-    pub(super) precedence: Option<Box<Precedence>>,
 }
 
 /// The outcome of a request's attempts so far. Timestamps refer to the first attempt.
@@ -155,7 +153,6 @@ impl PendingRequest {
             seq: None,
             progress: Progress::New,
             transaction: None,
-            precedence: None,
         }
     }
 
@@ -194,11 +191,6 @@ impl PendingRequest {
     /// Whether the request begins subscriptions.
     pub(super) fn subscribes(&self) -> bool {
         self.is_subscription() && !self.words[0].to_ascii_lowercase().ends_with(b"unsubscribe")
-    }
-
-    /// Whether the request is a read that must let a [subscription](crate::subscriptions) go first.
-    pub(super) fn awaits_subscription(&self, now: Duration) -> bool {
-        matches!(self.precedence.as_deref(), Some(Precedence::After(wait)) if !wait.is_over(now))
     }
 
     /// Whether the request is safe to retry. Servers refuse retries of administrative commands.

@@ -50,10 +50,24 @@ impl Relay {
         }
     }
 
+    /// Registers a subscription, or a read that may have to wait for [one](crate::subscriptions).
+    #[cold]
+    pub(super) fn note_precedence(&mut self, request: &PendingRequest, env: &mut Env) {
+        let (pending, login) = (&mut env.router.subscriptions, self.client.context.login_digest());
+        let own = self.precedence.get_or_insert_default();
+        if request.subscribes() {
+            own.subscriptions.push_back((request.position, pending.add(&request.words[1..], login, env.now)));
+        } else {
+            own.read = pending.delay(&request.words, login, env.now).map(|wait| (request.position, wait));
+        }
+    }
+
     /// Whether a read is waiting for a subscription. It doesn't hold up the rest of a pipeline.
     pub(super) fn holds_read(&self, now: Duration) -> bool {
-        let mut inbox = self.client.inbox.iter();
-        inbox.next().is_some_and(|first| first.awaits_subscription(now)) && inbox.next().is_none()
+        let Some((position, wait)) = self.precedence.as_ref().and_then(|own| own.read.as_ref()) else {
+            return false;
+        };
+        !wait.is_over(now) && self.client.inbox.iter().map(|request| request.position).eq([*position])
     }
 
     fn steer_first(&mut self, env: &mut Env) -> bool {
