@@ -242,7 +242,8 @@ def run(new_cluster, teardown):
     return Run(cluster, bucket)
 
 
-@pytest.mark.parametrize("seed", [pytest.param(10, id="short"), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(1, 21))])
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", range(1, 21))
 def test_random_faults(run, seed):
     run.random.seed(seed)
     run.flags = ["--retention", "7d", "--base-interval", run.random.choice(["4s", "1d"])]
