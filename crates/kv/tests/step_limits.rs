@@ -1,6 +1,8 @@
 //! The step limit in a proposal. `testing/swarm/tests/machine.rs` tries it with random commands.
 
-use pontoon_kv::{CommandError, Limit, Outcome, Proposal, Reply, WasteCause};
+use pontoon_kv::{
+    CommandError, Database, EvictionPolicy, Limit, Outcome, Proposal, Quota, Reply, WasteCause,
+};
 
 use crate::common::{FEW_STEPS, Group, command, integer, plain, with_id, write_id};
 
@@ -56,4 +58,16 @@ fn only_costly_failures_are_waste() {
         group.apply_one(proposal);
         assert_eq!(group.machine.waste().first().map(|waste| (waste.steps, waste.cause)), expected);
     }
+}
+
+#[test]
+fn a_refusal_for_lack_of_space_is_no_waste() {
+    let mut limits = FEW_STEPS;
+    limits.quotas.set(Database::FIRST, Quota { bytes_max: 1, policy: EvictionPolicy::NoEviction });
+    let mut group = Group::with(limits);
+    group.run("SET first 1");
+    let server = group.open_server();
+    let outcome = group.apply_one(plain(server, 1, command(LONG)));
+    assert!(format!("{outcome:?}").contains("OOM"), "{outcome:?}");
+    assert_eq!(group.machine.waste(), []);
 }

@@ -116,6 +116,5 @@ pub(super) fn on_full_disks(
         return Ok(Some(reply));
     }
     state.undo(savepoint);
-    budget.is_undone = true;
     Ok(Some(REFUSAL.into()))
 }

@@ -2,6 +2,9 @@
 //!
 //! A request runs first, and is undone if it needed space that isn't there. Redis has to decide in
 //! advance, so it refuses a worker's script that would have shrunk its queue.
+//!
+//! Such a refusal isn't [waste](crate::Waste), because throttling would also hit the cleanup that
+//! makes room. It takes no longer than the same write would with enough space.
 
 use crate::{
     Command, CommandError, DiskSpace, Limits, Reply, StoreError,
@@ -22,7 +25,6 @@ pub(super) fn execute_within(
     budget.space.add(command.spec(), false);
     if let Some(error) = refusal(state, command, limits, budget.space)? {
         state.undo(savepoint);
-        budget.is_undone = true;
         return Ok(error.into());
     }
     state.close_savepoint();
