@@ -246,6 +246,13 @@ fn a_document_over_budget_is_refused_or_reported() {
     settle(&mut group);
     let (key, reason) = summary(&group).last_failure.unwrap();
     assert!(key == "old" && reason.contains("write-memory-max"), "{reason}");
+    group.limits.write_memory_max = 128 << 20;
+    group.machine.apply(&[group.entry(&[admin(group.limits.settings())])]).unwrap();
+    for (change, failures) in [(words(&["HINCRBY", "old", "n", "1"]), 1), (write("old"), 0)] {
+        apply(&mut group, [change]);
+        settle(&mut group);
+        assert_eq!(summary(&group).failures, failures, "only a rewrite is worth another attempt");
+    }
     assert_eq!(run(&mut group, "DEL old new"), Reply::Integer(1));
     assert_eq!(summary(&group).failures, 0);
 }

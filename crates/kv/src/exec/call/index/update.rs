@@ -121,8 +121,14 @@ impl StoredIndex {
             return self.replace_document(call, store_key, old, None);
         };
         let bytes = document_bytes(&head);
+        // Rewriting much of a document may bring it within the budget, even if it doesn't shrink.
+        let is_correction = old.is_some_and(|old| old.status == Status::OverBudget)
+            && 4 * call.args().iter().map(|arg| arg.len() as u64).sum::<u64>() >= bytes;
         // A conversion makes a document larger, even if its text has shrunk.
-        let adds_data = call.spec().has(DENYOOM) && bytes >= *old_bytes && call.budget.converted_bytes == 0;
+        let adds_data = call.spec().has(DENYOOM)
+            && bytes >= *old_bytes
+            && call.budget.converted_bytes == 0
+            && !is_correction;
         let may_exceed_budget = match old.map(|old| old.status) {
             Some(Status::OverBudget) => true,
             Some(Status::Indexed) if !call.is_imported() => false,
