@@ -146,7 +146,15 @@ impl Backup {
         freshness: Freshness,
     ) -> Result<Backup, Failure> {
         let access = client.pinned_access()?;
-        let mut discovered = shards::discover(ask_all(client.servers.clone(), &access), &access)?;
+        let given = ask_all(client.servers.clone(), &access);
+        let is_selected = |(_, info): &Row| {
+            info.as_ref().is_ok_and(|info| !info.is_proxied && Some(info.slots.shard()) == only)
+        };
+        // Servers of the selected shard are used as given, because their data may differ.
+        if given.iter().all(is_selected) {
+            return Incoming::begin(given, &access, freshness).map(|incoming| Backup::File(incoming.into()));
+        }
+        let mut discovered = shards::discover(given, &access)?;
         if only.is_some() {
             let wanted = shards::select(discovered.iter().map(|(shard, _)| shard.clone()).collect(), only)?;
             discovered.retain(|(shard, _)| shard.id() == wanted.id());

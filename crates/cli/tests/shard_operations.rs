@@ -387,3 +387,15 @@ fn a_restore_point_must_cover_all_slots() {
     restore("later", &["--until", &word_after(&refused, "and --until")]).expect(0, &[]);
     assert_restored(&cluster.path("later"), &[0, 8192], "after");
 }
+
+#[test]
+fn a_shards_backup_comes_from_the_given_server() {
+    let mut cluster = Cluster::start_some(2, 4, &[]);
+    cluster.await_leader();
+    cluster.split(1, 8192, &[3, 4]);
+    for id in [3, 4] {
+        cluster
+            .run_at(id, &["backup", name(&cluster.path("backup")), "--shard", "8192"])
+            .expect(0, &[&format!("from {}", cluster.address(id))]);
+    }
+}
