@@ -67,6 +67,10 @@ fn compare(shard: &Shard, keys_max: usize, timeout: Duration) -> Result<bool, Fa
             Err(failure) => say(format!("not compared: {failure}")),
         }
     }
+    if replicas.len() < status.members.len().min(2) {
+        say("nothing was compared, because too few servers answered: try again".into());
+        return Ok(false);
+    }
     let found = Differences::find(&mut replicas, keys_max)?;
     for (key, groups) in &found.keys {
         describe(key, groups, &mut replicas)?.into_iter().for_each(say);
