@@ -2,7 +2,7 @@
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, binary_with_changed_error, http_get};
+use crate::support::{Cluster, binary_with_changed_error, http_get, text};
 
 const FAST: [&str; 2] = ["--consistency-check-rate", "1GiB"];
 
@@ -44,6 +44,11 @@ fn an_outvoted_server_stands_aside_unless_it_is_needed() {
         cluster.figure(1, "raft_leader").is_some_and(|id| id == 1 || id == 2)
     });
     cluster.run_at(1, &["transfer-leader", "3"]).expect(1, &["--trust 3"]);
+
+    cluster.run(&["config", "cluster-mode", "strict"]).expect(0, &[]);
+    cluster.wait_until("cluster clients see only the others", || {
+        text(&cluster.connect(1).ask("CLUSTER NODES")).lines().count() == 2
+    });
 
     cluster.kill(2);
     cluster.wait_until("the suspect serves", || http_get(admin_port, "/readyz").0 == 200);

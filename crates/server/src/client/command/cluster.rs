@@ -105,6 +105,8 @@ fn own_nodes(members: &Members, state: &ConnectionState, service: &Service) -> V
     let (replica, own) = (service.core.status().replica, service.settings.node);
     let is_listed = |(node, member): &(NodeId, &Member)| match *node == own {
         true => !member.addresses.client.is_empty(),
+        // A suspect may refuse the reads that clients send to replicas.
+        false if members.is_suspect(*node) && Some(*node) != replica.leader => false,
         false => member.takes_clients() && replica.membership.nodes().any(|known| known == *node),
     };
     let describe = |(node, member): (NodeId, &Member)| {
