@@ -3,7 +3,9 @@
 //! To await a result, Celery 5.7 subscribes to the channel that has its key's name, and at once
 //! reads the key on another connection. Redis executes these in order, but here each subscription
 //! change takes a commit, so a burst falls behind, and a result can fall between the read and the
-//! subscription. A read therefore waits for its own login's earlier subscription to its key's name.
+//! subscription. A read of a result therefore waits for its own login's earlier subscription.
+//!
+//! Other keys never wait, because a busy channel would slow down all readers of its name.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,6 +17,8 @@ use bytes::Bytes;
 
 use crate::logins::LoginDigest;
 
+/// A part of each result's name, which may follow a configured prefix.
+const RESULT: &[u8] = b"celery-task-meta-";
 /// Further or longer names delay no reads.
 const NAMES_MAX: usize = 4096;
 const NAME_BYTES_MAX: usize = 256;
@@ -25,7 +29,7 @@ const AGE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct PendingSubscriptions {
-    by_name: BTreeMap<Bytes, (Option<LoginDigest>, Wait)>,
+    by_name: BTreeMap<(Bytes, Option<LoginDigest>), Wait>,
 }
 
 /// A relay's part in the ordering of reads and subscriptions. Requests are identified by position.
@@ -63,27 +67,30 @@ impl PendingSubscriptions {
     pub(crate) fn add(&mut self, names: &[Bytes], login: Option<LoginDigest>, now: Duration) -> Arc<()> {
         let alive = Arc::new(());
         let room = NAMES_MAX - self.by_name.len();
-        for name in names.iter().filter(|name| name.len() <= NAME_BYTES_MAX).take(room) {
+        for name in names.iter().filter(|name| is_result(name)).take(room) {
             let wait = Wait { subscription: Arc::downgrade(&alive), until: now + AGE_MAX };
             // The name is a slice of the client's input.
-            self.by_name.insert(Bytes::copy_from_slice(name), (login, wait));
+            self.by_name.insert((Bytes::copy_from_slice(name), login), wait);
         }
         alive
     }
 
     /// Whether a read with these words might have to wait.
     pub(crate) fn may_delay(&self, read: &[Bytes]) -> bool {
-        read.get(1).is_some_and(|key| self.by_name.contains_key(key))
+        !self.by_name.is_empty() && matches!(read, [_, key] if is_result(key))
     }
 
     /// Returns the wait of a read that has just arrived, if any.
     pub(crate) fn delay(&self, read: &[Bytes], login: Option<LoginDigest>, now: Duration) -> Option<Wait> {
-        let (_, wait) =
-            self.by_name.get(read.get(1)?).filter(|(own, wait)| *own == login && !wait.is_over(now))?;
+        let wait = self.by_name.get(&(read.get(1)?.clone(), login)).filter(|wait| !wait.is_over(now))?;
         Some(Wait { subscription: wait.subscription.clone(), until: now + WAIT_MAX })
     }
 
     pub(crate) fn forget_ended(&mut self, now: Duration) {
-        self.by_name.retain(|_, (_, wait)| !wait.is_over(now));
+        self.by_name.retain(|_, wait| !wait.is_over(now));
     }
+}
+
+fn is_result(name: &[u8]) -> bool {
+    name.len() <= NAME_BYTES_MAX && name.windows(RESULT.len()).any(|part| part == RESULT)
 }

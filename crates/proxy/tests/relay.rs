@@ -278,33 +278,36 @@ fn an_evicted_write_is_retried_a_few_times() {
     assert!(script.notify(1, Notice::Evicted)[0].starts_with("1 < -UNKNOWN"));
 }
 
-/// Client 1 has an unconfirmed subscription to `k`.
+/// Client 1 has an unconfirmed subscription to `celery-task-meta-1`.
 fn subscribing() -> Script {
     let mut script = Script::new();
     script.connect(1);
     script.connect(2);
-    script.send(1, "SUBSCRIBE k");
+    script.send(1, "SUBSCRIBE celery-task-meta-1");
     script
 }
 
 #[test]
 fn a_read_waits_for_a_subscription_to_its_keys_name() {
     let mut script = subscribing();
-    assert_eq!(script.send(2, "GET k"), NOTHING);
+    assert_eq!(script.send(2, "GET celery-task-meta-1"), NOTHING);
     assert_eq!(script.pass(100), NOTHING);
     script.reply(1, "+OK");
     script.notify(1, Notice::State(ReportedState::default()));
-    assert_eq!(script.pass(30), ["a < GET k"]);
+    assert_eq!(script.pass(30), ["a < GET celery-task-meta-1"]);
 }
 
 #[test]
 fn a_subscription_delays_no_other_key_login_or_pipeline() {
     assert_eq!(subscribing().send(2, "GET other"), ["a < GET other"]);
-    assert_eq!(subscribing().send(2, "GET k;GET other"), ["a < GET k", "a < GET other"]);
+    assert_eq!(
+        subscribing().send(2, "GET celery-task-meta-1;GET other"),
+        ["a < GET celery-task-meta-1", "a < GET other"]
+    );
     let mut script = subscribing();
     let login = Some(vec!["AUTH".into(), "anna".into(), "sesame".into()]);
     script.connect_with(3, "AUTH anna sesame", ReportedState { login, ..ReportedState::default() });
-    assert_eq!(script.send(3, "GET k"), ["a < GET k"]);
+    assert_eq!(script.send(3, "GET celery-task-meta-1"), ["a < GET celery-task-meta-1"]);
 }
 
 #[test]
@@ -312,10 +315,34 @@ fn a_stuck_subscription_delays_reads_only_for_a_while() {
     let mut script = Script::new();
     script.connect(1);
     script.connect(2);
-    script.send(1, "BLPOP jobs 0;SUBSCRIBE k");
-    assert_eq!(script.send(2, "GET k"), NOTHING);
-    assert_eq!(script.pass(2_050), ["a < GET k"]);
+    script.send(1, "BLPOP jobs 0;SUBSCRIBE celery-task-meta-1");
+    assert_eq!(script.send(2, "GET celery-task-meta-1"), NOTHING);
+    assert_eq!(script.pass(2_050), ["a < GET celery-task-meta-1"]);
     script.reply(2, ":1");
     script.pass(8_000);
-    assert_eq!(script.send(2, "GET k"), ["a < GET k"]);
+    assert_eq!(script.send(2, "GET celery-task-meta-1"), ["a < GET celery-task-meta-1"]);
+}
+
+#[test]
+fn an_ordinary_channel_delays_no_read_of_its_name() {
+    let mut script = subscribing();
+    script.send(1, "SUBSCRIBE room");
+    assert_eq!(script.send(2, "GET room"), ["a < GET room"]);
+}
+
+#[test]
+fn another_logins_subscription_releases_no_read() {
+    let mut script = subscribing();
+    let login = Some(vec!["AUTH".into(), "anna".into(), "sesame".into()]);
+    script.connect_with(3, "AUTH anna sesame", ReportedState { login, ..ReportedState::default() });
+    script.send(3, "SUBSCRIBE celery-task-meta-1");
+    assert_eq!(script.send(2, "GET celery-task-meta-1"), NOTHING);
+}
+
+#[test]
+fn waiting_for_a_subscription_counts_toward_the_timeout() {
+    let mut script = subscribing();
+    script.set(&["a", "b", "c"], Server::Silent);
+    script.send(2, "GET celery-task-meta-1");
+    assert!(script.pass(4_700).contains(&"2 < -NOREPLICAS".to_string()));
 }

@@ -244,7 +244,11 @@ impl Relay {
             lane.replace_transaction(*transaction, client, env);
         }
         if lane.queue.is_empty() {
-            lane.deadline.on_reply(env.now);
+            // Waiting for a subscription counts toward a read's timeout.
+            let held = self.precedence.as_ref().and_then(|own| own.read.as_ref());
+            if held.is_none_or(|(position, _)| *position != request.position) {
+                lane.deadline.on_reply(env.now);
+            }
             if env.router.shard(shard).is_dead() && lane.refusal.is_none() && !lane.waits_for_data(&request) {
                 lane.give_up(client, env);
             }
