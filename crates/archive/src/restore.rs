@@ -8,7 +8,7 @@ use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
 };
-use pontoon_kv::{Entry, Index, Origin, StoreError};
+use pontoon_kv::{Entry, Index, Origin, StoreError, feature_level::revised_version};
 use pontoon_resp::cluster::ShardId;
 use pontoon_storage::new_cluster::{self, Restoring};
 use tempfile::TempDir;
@@ -129,7 +129,7 @@ fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> 
 }
 
 /// Visits each entry in a plan exactly once, in order. Warns if the entries were originally
-/// executed by a different Pontoon version.
+/// executed by a different Pontoon version, and fails if it was another revision of this one.
 pub(crate) fn replay(
     archive: &Archive,
     plan: &Plan,
@@ -137,6 +137,8 @@ pub(crate) fn replay(
     mut visit: impl FnMut(&[Entry], &Progress) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     const OWN: &str = env!("CARGO_PKG_VERSION");
+    const OTHER_REVISION: &str = "it is from another development build, and replaying it could lose writes: \
+        restore with that build, and move the data with `pontoon backup`";
     let (mut chain, mut versions, mut skipped) = (Chain::new(plan), BTreeSet::new(), Vec::new());
     // The first of the skipped segments that have entries after the chain's last one.
     let culprit = |skipped: &mut Vec<(Index, ReadError)>, last: Index| {
@@ -153,7 +155,12 @@ pub(crate) fn replay(
                 return Ok(());
             }
         };
-        versions.insert(origin.binary_version);
+        if origin.binary_version != revised_version() {
+            if origin.binary_version.split('+').next() == Some(OWN) {
+                return Err(archive.refuse(object, OTHER_REVISION));
+            }
+            versions.insert(origin.binary_version);
+        }
         progress.note(time(object.last.unix_ms));
         match chain.add(&segment) {
             Ok(entries) => visit(entries, progress),
@@ -169,7 +176,7 @@ pub(crate) fn replay(
             warn(format_args!("another archiver's copy was used: {failure}"));
         }
     }
-    for version in versions.iter().filter(|version| *version != OWN) {
+    for version in versions {
         warn(format_args!(
             "version {OWN} is replaying log entries originally executed by Pontoon {version}: if a \
              command was fixed between these versions, the result may differ"

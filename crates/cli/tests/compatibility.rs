@@ -4,6 +4,7 @@
 //! introduced this feature level. `<level>-shards.tgz` has the same from a cluster that has split,
 //! and its archive is encrypted. `PONTOON_UPDATE=1 cargo test --workspace compatibility::`
 //! writes the samples of a new level. Those of a released version never change.
+//! `development.tgz` is from an earlier revision of level 2.
 
 use std::{fs, path::Path, process::Command};
 
@@ -14,7 +15,9 @@ use pontoon_resp::{Protocol, Reply, encode};
 use pontoon_watchdog::Watchdog;
 use tempfile::TempDir;
 
-use crate::support::{Connection, Ended, Process, SingleServer, array, bulk, pontoon, text, wait_until};
+use crate::support::{
+    Connection, Ended, Process, SingleServer, array, bulk, free_port, pontoon, text, wait_until,
+};
 
 const PONTOON: &str = env!("CARGO_BIN_EXE_pontoon");
 
@@ -105,21 +108,26 @@ fn run(program: &str, args: &[&str], directory: &Path) {
     Ended::of(Command::new(program).args(args).current_dir(directory)).expect(0, &[]);
 }
 
+fn file(sample: &str) -> String {
+    format!("{}/tests/compatibility/{sample}.tgz", env!("CARGO_MANIFEST_DIR"))
+}
+
+fn unpack(sample: &str) -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    run("tar", &["-xzf", &file(sample)], directory.path());
+    directory
+}
+
 /// Unpacks the sample for each known level. `write` generates the sample for a new level.
 fn samples(suffix: &str, write: fn(&Path)) -> Vec<(FeatureLevel, TempDir)> {
-    let file = |level| format!("{}/tests/compatibility/{level}{suffix}.tgz", env!("CARGO_MANIFEST_DIR"));
-    let newest = file(Levels::KNOWN.highest.0);
+    let newest = file(&format!("{}{suffix}", Levels::KNOWN.highest));
     if std::env::var_os("PONTOON_UPDATE").is_some() && !Path::new(&newest).exists() {
         let directory = tempfile::tempdir().unwrap();
         write(directory.path());
         run("tar", &["-czf", &newest, "--exclude=spare", "."], directory.path());
     }
-    let unpack = |level| {
-        let directory = tempfile::tempdir().unwrap();
-        run("tar", &["-xzf", &file(level)], directory.path());
-        (FeatureLevel(level), directory)
-    };
-    (Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0).map(unpack).collect()
+    let levels = Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0;
+    levels.map(|level| (FeatureLevel(level), unpack(&format!("{level}{suffix}")))).collect()
 }
 
 fn write_one_shard(directory: &Path) {
@@ -232,4 +240,25 @@ fn shards_of_all_known_feature_levels_are_readable() {
             assert_eq!([pinned.ask("SELECT 3"), pinned.ask("GET b")], [Reply::Ok, bulk("pinned")], "{data}");
         }
     }
+}
+
+#[test]
+fn a_development_builds_data_moves_only_through_a_backup() {
+    let (_watchdog, directory) = (Watchdog::start(), unpack("development"));
+    for line in [
+        &format!(
+            "serve --data data --listen 127.0.0.1:{} --peer-listen 127.0.0.1:{}",
+            free_port(),
+            free_port()
+        ),
+        "recover data --data recovered --accept-loss",
+        "restore archive --data replayed",
+    ] {
+        let refused = Ended::of(pontoon(&words(line)).current_dir(directory.path()));
+        assert!(refused.code != 0 && refused.text().contains("development build"), "{}", refused.text());
+    }
+    run(PONTOON, &["restore", "backup", "--data", "moved"], directory.path());
+    let server = SingleServer::start(&directory.path().join("moved"), &[]);
+    let expected = fs::read_to_string(directory.path().join("replies")).unwrap();
+    assert_eq!(replies(&server, FeatureLevel::V0_2), expected);
 }

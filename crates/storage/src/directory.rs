@@ -10,6 +10,7 @@
 
 mod in_place;
 mod progress;
+pub(crate) mod revision;
 mod running;
 mod unfinished;
 
@@ -182,6 +183,13 @@ pub enum DirectoryError {
         /// The format version.
         version: UnsupportedVersion,
     },
+    /// The log was executed by another [revision](pontoon_kv::feature_level::REVISION).
+    #[error(
+        "the data directory {} is from another development build of 0.2.0, and replaying its log could lose \
+         writes: start the cluster with that build, run `pontoon backup`, and run `pontoon restore` with this one",
+        .0.display()
+    )]
+    OtherRevision(PathBuf),
     /// The directory has an identity, but its log is gone.
     #[error("the log in {} is missing, so this server has lost its votes and log entries. {AFTER_CORRUPTION}", .0.display())]
     MissingLog(PathBuf),
@@ -321,7 +329,8 @@ fn write_identity(path: &Path, owner: &Owner, id: DirectoryId) -> Result<(), Dir
     let log_secret = LogSecret::create(&path.join(LOG))?;
     let identity = Identity { owner: owner.clone(), id, log_secret };
     let file = path.join(IDENTITY);
-    disk::replace_file(&file, &identity.to_bytes()).map_err(failed(&file))
+    disk::replace_file(&file, &identity.to_bytes()).map_err(failed(&file))?;
+    revision::mark(path)
 }
 
 /// Reads the file `identity`. Returns `None` if the directory is new.

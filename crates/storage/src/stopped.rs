@@ -44,6 +44,7 @@ pub struct StoppedServer {
     pub has_state: bool,
     /// Position of the last log entry that is applied to the state.
     pub applied: Applied,
+    pub(crate) path: PathBuf,
     /// The size of the state's files.
     state_bytes: u64,
     tables: Vec<PathBuf>,
@@ -156,15 +157,16 @@ impl StoppedServer {
         if has_state || !log.is_blank() {
             log.check_continues(group, applied.index)?;
         }
-        let path = directory::state_path(path, group);
-        let state_bytes = if has_state { disk::used_bytes(&path) } else { Ok(0) };
-        let state_bytes = state_bytes.map_err(|source| DirectoryError::Io { path, source })?;
+        let state_path = directory::state_path(path, group);
+        let state_bytes = if has_state { disk::used_bytes(&state_path) } else { Ok(0) };
+        let state_bytes = state_bytes.map_err(|source| DirectoryError::Io { path: state_path, source })?;
         Ok(StoppedServer {
             owner,
             log,
             state,
             has_state,
             applied,
+            path: path.to_owned(),
             state_bytes,
             tables,
             _lock: lock,

@@ -28,6 +28,16 @@ use crate::{
     codec::{Decoder, Encoding, put_varint},
 };
 
+/// The revision of level 2. Until that level is released, raise this whenever a write's result or
+/// step count changes. Data directories and archives record it, so that a development build refuses
+/// to replay the log of another one. Backups have no log, and move between revisions.
+pub const REVISION: u32 = 1;
+
+/// Identifies how this binary executes a log: its version and [`REVISION`], as in `0.2.0+1`.
+pub fn revised_version() -> String {
+    format!("{}+{REVISION}", env!("CARGO_PKG_VERSION"))
+}
+
 /// A version of the commands and formats that a cluster may use, counted from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FeatureLevel(pub u32);

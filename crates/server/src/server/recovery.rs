@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Instant};
 
-use pontoon_kv::{Applied, GroupId, Index, Machine, MemberPurpose};
+use pontoon_kv::{Applied, GroupId, Index, Machine, MemberPurpose, members_after};
 use pontoon_replica::{Persist, Restored, flush_threshold};
 use pontoon_storage::{DataDirectory, Log, LogOptions, RestoredLog, StateOptions, StateStore, state::Notify};
 
@@ -56,6 +56,12 @@ impl Recovered {
         // With twice its limit, the replica trims the log on the disk, too.
         let bytes_max = settings.snapshot_log_bytes.map_or(u64::MAX, |limit| limit.saturating_mul(2));
         let restored = restore_log(&log, group, &machine, bytes_max)?;
+        if !directory.is_adopted() {
+            let applied = machine.applied();
+            let unapplied = restored.entries_after((applied.index, applied.term)).unwrap_or_default();
+            let (_, members) = members_after(machine.store(), applied, unapplied).map_err(StartError::new)?;
+            directory.adopt(members.limits.level).map_err(StartError::new)?;
+        }
 
         let replay = restored.entries.iter().filter(|entry| entry.index > machine.applied().index).count();
         let RestoredLog { hard_state, trimmed, entries, bytes } = restored;

@@ -15,7 +15,7 @@
 
 use std::{io, time::Duration};
 
-use pontoon_kv::{Encoding, Entries, Index, Members, Origin};
+use pontoon_kv::{Encoding, Entries, Index, Members, Origin, feature_level::revised_version};
 use pontoon_resp::{Reply, cluster::ShardId};
 use tokio::{io::AsyncWrite, time::sleep};
 
@@ -46,7 +46,7 @@ pub(super) async fn send(
     let applied = service.core.read_context();
     let (origin, parent) = split_of(&service.core.members()).unwrap_or_default();
     let header = vec![
-        Reply::Bytes(env!("CARGO_PKG_VERSION").into()),
+        Reply::Bytes(revised_version().into()),
         number(applied.index.0),
         Reply::Integer(applied.clock.offset_ms),
         number(origin.cut.0),
