@@ -31,6 +31,21 @@ fn random_commands_match_the_model() {
     assert!(seeds.count() < 50 || refusals.into_inner() > 0, "no database was ever full");
 }
 
+/// Few shapes have geo searches, so a short run of the test above may have none.
+#[test]
+fn replicas_agree_on_geo_searches() {
+    for seed in seeds(20) {
+        let mut shapes = (seed.wrapping_mul(1_000)..).map(|seed| Shape::draw(seed, Target::Machine));
+        let has_searches = |shape: &Shape| shape.commands.0.iter().any(|own| own.line.contains("GEOSEARCH"));
+        let mut run = Run::new(shapes.find(has_searches).unwrap());
+        let mut replica = Machine::open(MemStore::new(), Applied::default()).unwrap();
+        while !run.is_over() {
+            run.advance();
+            run.replicate(&mut replica);
+        }
+    }
+}
+
 #[test]
 fn replicas_agree_at_the_edge_of_each_budget() {
     let (seeds, thresholds) = (seeds(200), AtomicU64::new(0));
