@@ -9,7 +9,7 @@ use pontoon_swarm::Rng;
 
 use crate::{
     check::{Violation, ensure},
-    cluster::{Cluster, Server, await_leader, outcome, put, wait_until},
+    cluster::{ClientId, Cluster, Server, await_leader, outcome, put, wait_until},
     history::Outcome,
     scenario::Report,
     settle::settle,
@@ -63,6 +63,7 @@ fn run_in(world: &mut World, rng: &mut Rng) -> Result<(), Violation> {
         if rng.chance(0.6) {
             trust_and_replace(world, &servers, rng)
         } else {
+            copy_a_suspect(world, &servers)?;
             overwrite(world, &servers, rng)
         }?;
     }
@@ -177,10 +178,7 @@ fn trust_and_replace(world: &mut World, servers: &[Server], rng: &mut Rng) -> Re
 /// can't catch up, the operator gives up on it and repairs the key.
 fn is_left_behind(world: &mut World, servers: &[Server], trusted: Server) -> Result<bool, Violation> {
     let (wanted, clerk) = (value(world, trusted), world.add_clerk(None));
-    world.crash(trusted);
-    for number in 0..30 {
-        put(world, clerk, "filler", &format!("{number:1000};"))?;
-    }
+    leave_behind(world, clerk, trusted)?;
     world.start(trusted);
     world.run_for(5 * SECOND)?;
     ensure!(value(world, trusted) == wanted, "the trusted data survives", "a snapshot has replaced it");
@@ -195,6 +193,39 @@ fn is_left_behind(world: &mut World, servers: &[Server], trusted: Server) -> Res
     put(world, clerk, KEY, "repaired;")?;
     world.decide(leader, Step::Dismiss)?;
     Ok(true)
+}
+
+/// Crashes a server, and writes more than a short log can hold.
+fn leave_behind(world: &mut World, clerk: ClientId, server: Server) -> Result<(), Violation> {
+    world.crash(server);
+    for number in 0..30 {
+        put(world, clerk, "filler", &format!("{number:1000};"))?;
+    }
+    Ok(())
+}
+
+/// Lets a voter catch up while only suspects can lead. If it takes over their data with a snapshot,
+/// it must become a suspect too.
+fn copy_a_suspect(world: &mut World, servers: &[Server]) -> Result<(), Violation> {
+    let (suspects, mut sound): (Vec<Server>, Vec<Server>) =
+        voters(world, servers)?.into_iter().partition(|voter| world.is_suspect(*voter));
+    // The victim and the suspects must form a quorum.
+    let Some(victim) = sound.pop().filter(|_| suspects.len() >= sound.len()) else { return Ok(()) };
+    let (before, clerk) = (value(world, victim), world.add_clerk(None));
+    leave_behind(world, clerk, victim)?;
+    world.run_for(2 * SECOND)?;
+    sound.iter().for_each(|server| world.crash(*server));
+    world.start(victim);
+    world.run_for(5 * SECOND)?;
+    let mismatch = world.records().mismatch();
+    let is_reported = world.is_suspect(victim) && mismatch.as_ref().is_some_and(|own| own.was_copied);
+    ensure!(
+        is_reported || value(world, victim) == before,
+        "a suspect's copy is a suspect",
+        "server {victim} with {mismatch:?}"
+    );
+    sound.iter().for_each(|server| world.start(*server));
+    Ok(())
 }
 
 fn overwrite(world: &mut World, servers: &[Server], rng: &mut Rng) -> Result<(), Violation> {

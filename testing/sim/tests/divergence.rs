@@ -22,7 +22,13 @@ fn differences_are_reported_and_cost_no_availability() {
         assert_eq!(report.violation, None, "seed {seed}, replay: {replay}");
         total.merge(&report.counts);
     }
-    for name in ["mismatches with a quorum", "suspects trusted", "absent standbys", "snapshots installed"] {
+    for name in [
+        "mismatches with a quorum",
+        "suspects trusted",
+        "copied suspects",
+        "absent standbys",
+        "snapshots installed",
+    ] {
         assert!(total.get(name) > 0, "no {name}: {total}");
     }
 }

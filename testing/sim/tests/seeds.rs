@@ -44,12 +44,18 @@ fn some_seeds_pass_with_a_proxy() {
         "requeued jobs",
         "jobs for impatient workers",
         "stalled readers",
+        "evicted links",
+        "paused relays",
+        "redirected invalidations",
+        "ended subscriptions",
         "shared reads",
         "clients without a login",
         "large reads between writes",
     ] {
         assert!(total.get(reached) > 0, "no {reached}:\n{total}");
     }
+    // This is too rare for the short form's seeds.
+    assert!(total.get("pops whose clients have left") >= short_or_long(0, 1), "{total}");
 }
 
 #[test]

@@ -6,6 +6,8 @@
 //! increment both, and publish a message. So each reply with one of their values tells when its
 //! request took effect. Only the clients that tick use a key for both writes and reads.
 
+mod final_checks;
+
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
@@ -26,10 +28,9 @@ use crate::{
         CacheRequest, CounterRequest, FreshCache, JobDelivery, MessageOrder, ProgramOrder, Queue, SlotOrder,
         Violation, ensure,
     },
-    cluster::{Cluster, Server, outcome},
     command::words,
     history::Outcome,
-    time::{MS, SECOND},
+    time::MS,
     trace::trace,
 };
 
@@ -49,6 +50,8 @@ const EXPIRING: &str = "{left}expiring-";
 pub(super) struct Applications {
     all: Vec<Application>,
     pub(super) are_stopped: bool,
+    /// Whether the proxy splits commands whose keys have different slots.
+    pub(super) may_cross_slots: bool,
     pub(super) jobs: JobDelivery,
     messages: MessageOrder,
     expiries: MessageOrder,
@@ -90,8 +93,8 @@ enum Role {
     Worker,
     /// Makes an awaited key a list, then a string, and removes it. The number counts its requests.
     TypeChanger(usize),
-    /// Subscribes to the messages of ticks.
-    Subscriber,
+    /// Subscribes to the messages of ticks, by name or by pattern, and sometimes unsubscribes.
+    Subscriber { has_pattern: bool },
     /// Sets keys that expire soon.
     Expirer,
     /// Subscribes to the keyspace notifications of expired keys.
@@ -115,6 +118,7 @@ enum Expected {
     /// The reply to the pop with this [number](JobDelivery::on_take).
     Popped(u64),
     Subscribed,
+    Unsubscribed,
     Cache(CacheRequest),
     Own(CounterRequest),
 }
@@ -160,6 +164,10 @@ impl Applications {
                     ("GET left".to_string(), Expected::WatchedCounter),
                 ]
             }
+            Role::Producer if !*watches && rng.chance(0.1) => {
+                // If this took effect, the next tick would find that the counters differ.
+                ["MULTI", "INCR left", "DISCARD"].map(|text| (text.to_string(), Expected::Any)).into()
+            }
             Role::Producer => {
                 *watches = false;
                 let publish = format!("PUBLISH ticks {name}");
@@ -182,9 +190,18 @@ impl Applications {
                 let pop = (pop, Expected::Popped(self.jobs.on_take()));
                 if rng.chance(0.2) { vec![observe(rng), pop, observe(rng)] } else { vec![pop] }
             }
-            Role::Subscriber if subscription.is_none() => {
+            Role::Subscriber { has_pattern } if subscription.is_none() => {
                 *subscription = Some(self.messages.on_subscribe());
-                vec![("SUBSCRIBE ticks".to_string(), Expected::Subscribed)]
+                *has_pattern = rng.chance(0.3);
+                let request = if *has_pattern { "PSUBSCRIBE tick?" } else { "SUBSCRIBE ticks" };
+                vec![(request.to_string(), Expected::Subscribed)]
+            }
+            Role::Subscriber { has_pattern } if expected.is_empty() && rng.chance(0.02) => {
+                let requests = match has_pattern {
+                    true => ["PUNSUBSCRIBE", "PUNSUBSCRIBE tick?"],
+                    false => ["UNSUBSCRIBE", "UNSUBSCRIBE ticks"],
+                };
+                vec![(rng.pick(&requests).to_string(), Expected::Unsubscribed)]
             }
             Role::Expirer => {
                 vec![(format!("PSETEX {EXPIRING}{name} {} x", rng.within((1, 500))), Expected::Any)]
@@ -200,10 +217,10 @@ impl Applications {
                 requests.into_iter().map(|(text, meaning)| (text, Expected::Cache(meaning))).collect()
             }
             Role::Spreader => {
-                let requests = counters.draw(rng, &name).into_iter();
+                let requests = counters.draw(rng, &name, self.may_cross_slots).into_iter();
                 requests.map(|(text, own)| (text, own.map_or(Expected::Any, Expected::Own))).collect()
             }
-            Role::Worker | Role::Subscriber | Role::KeySubscriber => Vec::new(),
+            Role::Worker | Role::Subscriber { .. } | Role::KeySubscriber => Vec::new(),
         }
     }
 
@@ -227,6 +244,11 @@ impl Applications {
             return Ok("invalidations of caches");
         }
         let parts = if let Reply::Array(parts) = &reply { &parts[..] } else { &[] };
+        if let (None | Some(Expected::Unsubscribed), Some(own)) = (expected.front(), *subscription)
+            && let [_, .., Reply::Bytes(channel), Reply::Bytes(text)] = parts
+        {
+            return Ok(self.on_message(own, channel, text.clone()));
+        }
         let error = if let Reply::Error(text) = &reply { Some(text) } else { None };
         let moved = error.and_then(|error| Moved::parse(error));
         let is_refused = moved.is_some() || error.is_some_and(|error| error.contains("not executed"));
@@ -244,8 +266,9 @@ impl Applications {
             (Some(Expected::Popped(_)), _, Some(error)) if error.starts_with("UNKNOWN") => {
                 self.jobs.on_lost_take(Queue::PoppedList);
             }
-            (None, [_, Reply::Bytes(channel), Reply::Bytes(text)], _) if let Some(own) = *subscription => {
-                return Ok(self.on_message(own, channel, text.clone()));
+            (Some(Expected::Unsubscribed), [_, _, Reply::Integer(0)], _) => {
+                *subscription = None;
+                return Ok("ended subscriptions");
             }
             (Some(Expected::Pushed(job)), ..) if is_refused => {
                 self.jobs.on_push_end(&job, &Outcome::NotExecuted);
@@ -309,9 +332,11 @@ fn counter(value: &Reply) -> Option<i64> {
 
 impl World {
     /// Adds one to three applications of each kind, and sometimes one that changes the type of an
-    /// awaited key. They send requests until [`stop_clients`](Cluster::stop_clients).
+    /// awaited key. They send requests until
+    /// [`stop_clients`](crate::cluster::Cluster::stop_clients).
     pub fn add_applications(&mut self) {
-        let always = [Role::Producer, Role::Observer, Role::Worker, Role::Subscriber, Role::Cacher];
+        let subscriber = Role::Subscriber { has_pattern: false };
+        let always = [Role::Producer, Role::Observer, Role::Worker, subscriber, Role::Cacher];
         let mut roles = always.map(|role| (role, (1, 3))).to_vec();
         roles.push((Role::TypeChanger(0), (0, 1)));
         roles.extend(self.proxy.is_some().then_some((Role::Spreader, (1, 2))));
@@ -366,10 +391,11 @@ impl World {
                 self.applications.all[id].connection = Some(self.connect_to(server, Peer::Application(id)))
             }
             None => {}
-            // As after `CLIENT KILL`, or a change of the client's permissions.
+            // As after `CLIENT KILL`, a half-close, or a change of the client's permissions.
             Some(connection) if is_killed || moves => {
-                self.change_connection(connection, |open| match connection % 2 {
+                self.change_connection(connection, |open| match connection % 3 {
                     0 => open.machine.close_abruptly(),
+                    1 => open.end_input(),
                     _ => open.machine.close(),
                 })
             }
@@ -410,81 +436,5 @@ impl World {
         application.cache = None;
         application.counters = SlotOrder::default();
         application.expected.clear();
-    }
-
-    /// Checks that a shard counts exactly the subscribers that its members have, once the
-    /// leases of other processes have ended.
-    fn check_subscriber_count(&mut self, members: &[Server]) -> Result<(), Violation> {
-        let ((database, key), end) = (self.key_of(members[0], "counted"), self.now + 60 * SECOND);
-        loop {
-            self.run_for(2 * SECOND)?;
-            // A write is used so that a log entry's clock determines whether the leases have
-            // expired.
-            let found =
-                outcome(self, members[0], &format!("{database}BATCH 2 2 DEL {key} 3 PUBSUB NUMSUB ticks"))?;
-            let count =
-                vec![Reply::Bytes("ticks".into()), Reply::Integer(self.subscriptions(members) as i64)];
-            let expected = Outcome::Reply(Reply::Array(vec![Reply::Integer(0), Reply::Array(count)]));
-            if found == expected {
-                return Ok(());
-            }
-            ensure!(self.now < end, "subscribers are counted", "{found:?} instead of {expected:?}");
-        }
-    }
-
-    /// The caches of the applications that use the proxy, or one of these servers.
-    pub(super) fn caches(&self, servers: &[Server]) -> impl Iterator<Item = &FreshCache> {
-        let is_served = move |id| servers.contains(&self.connections.open[&id].server);
-        let served = self.applications.all.iter().filter(move |own| own.connection.is_none_or(is_served));
-        served.filter_map(|application| application.cache.as_ref())
-    }
-
-    /// Checks the applications' requests, jobs and messages, after the cluster has come to rest.
-    ///
-    /// # Errors
-    ///
-    /// A request on a member is stuck for no reason, a job or a message is lost, or a cache is
-    /// stale.
-    pub fn check_applications(&mut self, members: &[Server]) -> Result<(), Violation> {
-        if self.applications.all.is_empty() {
-            return Ok(());
-        }
-        if self.proxy.is_some() {
-            self.check_failovers()?;
-            self.check_retrying_clients()?;
-        }
-        for shard in self.by_group(members) {
-            self.check_subscriber_count(&shard)?;
-        }
-        self.check_caches(members)?;
-        let reads = [0, 1].map(|list| format!("LRANGE {{awaited}}{list} 0 -1"));
-        let jobs = self.read_all("awaited", &reads)?.concat();
-        let has_proxy = self.proxy.is_some();
-        for (id, Application { expected, .. }) in
-            self.applications.all.iter().enumerate().filter(|_| has_proxy)
-        {
-            let may_wait = matches!(expected.front(), Some(Expected::Popped(_))) && jobs.is_empty();
-            ensure!(
-                expected.is_empty() || may_wait,
-                "the proxy answers each request",
-                "a{id} lacks {expected:?}"
-            );
-        }
-        for (id, open) in
-            self.connections.open.iter().filter(|(_, open)| !has_proxy && members.contains(&open.server))
-        {
-            let may_wait = open.machine.is_blocked() && open.machine.wake_at().is_none() && jobs.is_empty();
-            let is_done = !open.machine.is_busy() && open.input.is_empty();
-            ensure!(
-                is_done || may_wait,
-                "a client waits only while there's no data",
-                "connection {id}: {jobs:?}"
-            );
-        }
-        self.remove_proxy()?;
-        self.servers().for_each(|server| self.break_connections(server));
-        self.applications.jobs.check(&jobs)?;
-        self.applications.expiries.check()?;
-        self.applications.messages.check()
     }
 }

@@ -1,9 +1,11 @@
 //! The servers' side of Redis connections: a driver of the real [`ConnectionMachine`], with a table
 //! of the few commands that [applications](super::applications) send.
 
+mod departures;
 mod host;
 mod logins;
 mod outages;
+mod tracking;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -20,11 +22,11 @@ use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
     Action, ConnectionMachine, Progress, RequestTimer, Task,
     blocking::wait_for_data,
-    notify::{BlockedClients, Subscription, Topic},
+    notify::{BlockedClients, Mailbox, Subscription, Topic},
     protocol::{Control, Envelope, Status},
     proxy::{Proxied, check_cluster, check_shard, ping, read_locally, read_nothing, read_unordered, requeue},
     pubsub,
-    tracking::{Options, Tracking},
+    tracking::Tracking,
     transaction::Transaction,
 };
 use pontoon_kv::{
@@ -80,6 +82,8 @@ pub(super) struct Connection {
     host: SimHost,
     /// Requests that have arrived.
     pub(super) input: VecDeque<Vec<Bytes>>,
+    /// Whether the client has closed its sending side.
+    has_client_left: bool,
     answers: Vec<(u32, Answer)>,
     /// Number of the unanswered request that may pop a job.
     pop: Option<u32>,
@@ -104,6 +108,12 @@ pub(super) struct State {
     /// The database of the ordinary commands on a link.
     database: Database,
     tracking: Tracking,
+    /// The `CLIENT ID`, which only a proxy's links have.
+    client_id: u64,
+    /// The invalidations that other clients redirect to this one.
+    redirected: Arc<Mailbox>,
+    /// The id and mailbox of each of the server's other clients, as of the latest `REDIRECT`.
+    targets: Vec<(u64, Arc<Mailbox>)>,
     blocked: Arc<BlockedClients>,
     proxy: Option<Proxied>,
     /// `None` on a link that still has to log in.
@@ -179,7 +189,8 @@ impl State {
     fn control(&mut self, control: Control, limits: &Limits) -> Action<State> {
         let slots = self.topology.members.slots;
         match control {
-            Control::Begin(cluster, shard, _, grant) => {
+            Control::Begin(cluster, shard, client_id, grant) => {
+                self.client_id = client_id;
                 match check_cluster(&cluster, self.topology.members.cluster.id).and(check_shard(shard, slots))
                 {
                     Ok(()) => return Action::Reply(self.begin_link(grant)),
@@ -242,6 +253,7 @@ impl State {
 
     fn command(&mut self, words: &[Bytes], waited_ms: u64, limits: &Limits) -> Action<State> {
         let session = || SessionId(parse_integer(&words[2]).expect("an id is a number").cast_unsigned());
+        let topic = if words[0].starts_with(b"P") { Topic::Pattern } else { Topic::Channel };
         let transaction = &mut self.transaction;
         match (&words[0][..], &mut transaction.queue) {
             (b"SESSION", _) => Action::Request(match &words[1][..] {
@@ -261,15 +273,10 @@ impl State {
                 self.database = Database::new(number as u8).expect("the database exists");
                 Action::Reply(Reply::Ok)
             }
-            (b"CLIENT", _) if words[1] == "ID" => Action::Reply(Reply::Integer(0)),
-            (b"CLIENT", _) => {
-                let [is_broadcast, skips_own_writes] =
-                    ["BCAST", "NOLOOP"].map(|flag| words.contains(&flag.into()));
-                let options = Options { is_broadcast, skips_own_writes, ..Options::default() };
-                self.tracking.turn_on(options).expect("a client turns tracking on once");
-                Action::Reply(Reply::Ok)
-            }
+            (b"CLIENT", _) if words[1] == "ID" => Action::Reply(Reply::Integer(self.client_id.cast_signed())),
+            (b"CLIENT", _) => Action::Reply(self.turn_tracking_on(words)),
             (b"MULTI", _) => Action::Reply(transaction.begin(Database::FIRST)),
+            (b"DISCARD", _) => Action::Reply(transaction.discard()),
             (b"WATCH", _) => transaction.watch(Database::FIRST, &words[1..], |own| &mut own.transaction),
             (b"EXEC", _) => {
                 let answer = |_: &mut State, _: &[Bytes], _| unreachable!("only commands on data are queued");
@@ -277,8 +284,11 @@ impl State {
                     .exec(Users::default().default_user(), answer)
                     .expect("the user has all permissions")
             }
-            (b"SUBSCRIBE", _) => {
-                pubsub::subscribe(Topic::Channel, &words[1..], |own, _, _| Ok(&mut own.subscription))
+            (b"UNSUBSCRIBE" | b"PUNSUBSCRIBE", _) => {
+                pubsub::unsubscribe(topic, &words[1..], |own, _, _| Ok(&mut own.subscription))
+            }
+            (b"SUBSCRIBE" | b"PSUBSCRIBE", _) => {
+                pubsub::subscribe(topic, &words[1..], |own, _, _| Ok(&mut own.subscription))
             }
             (_, Some(queue)) => {
                 queue.add(parse(words), limits).expect("transactions are small");
@@ -303,7 +313,7 @@ impl Connection {
         let Connection { machine, host, .. } = self;
         while machine.advance(host, now) {
             if let Some(words) = self.input.pop_front() {
-                let command = if words[0] == "SUBSCRIBE" { &SUBSCRIBE } else { &PING };
+                let command = if words[0].ends_with(b"SUBSCRIBE") { &SUBSCRIBE } else { &PING };
                 let action = host.state.interpret(words, limits);
                 machine.on_request(action, RequestTimer::new(command, Vec::new()), host);
             } else if !machine.on_input_drained() {
@@ -319,10 +329,14 @@ impl World {
         let notifier = &self.nodes[server].running().notifier;
         // Some servers have room for only two keys in their tracking table.
         notifier.trackers.set_limits([0, 2, 0][server % 3], usize::MAX);
+        let redirected = Arc::<Mailbox>::default();
         let state = State {
             protocol: Protocol::Resp2,
             database: Database::FIRST,
-            tracking: Tracking::new(notifier.trackers.clone(), Arc::default()),
+            tracking: Tracking::new(notifier.trackers.clone(), redirected.clone()),
+            client_id: 0,
+            redirected,
+            targets: Vec::new(),
             transaction: Transaction::default(),
             subscription: Subscription::new(notifier.subscribers.clone()),
             node: self.node_id(server),
@@ -346,6 +360,7 @@ impl World {
             machine: ConnectionMachine::new(Waker::from(woken.clone()), outage, now),
             host: SimHost { state, output: BytesMut::new(), batch: Vec::new(), id, request_timeout },
             input: VecDeque::new(),
+            has_client_left: false,
             answers: Vec::new(),
             pop: None,
             timer: None,
@@ -407,11 +422,14 @@ impl World {
         if connection.peer == Peer::Proxy {
             connection.host.state.status = self.status_for_router(id, server);
         }
+        self.list_targets(&mut connection);
+        self.check_client(&mut connection);
         for (number, answer) in mem::take(&mut connection.answers) {
             // Only a server that is stopping, or that skips log entries, may fail to learn the
-            // outcome.
+            // outcome. Once the client has left, the request may also time out.
             if connection.pop.take_if(|pop| *pop == number).is_some()
-                && matches!(answer, Answer::Unknown(Unknown::Stopping | Unknown::Missed))
+                && let Answer::Unknown(cause) = &answer
+                && (connection.has_client_left || matches!(cause, Unknown::Stopping | Unknown::Missed))
             {
                 self.applications.on_lost_pop();
             }

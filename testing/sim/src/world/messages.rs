@@ -24,9 +24,14 @@ impl World {
         if arrivals.is_empty() || !self.has_route(from, to) {
             // The sender may notice that the connection broke.
             if self.rng.chance(0.1) {
+                self.network.broken.insert((from, to));
                 self.input(from, Input::Unreachable(message.to));
             }
             return;
+        }
+        if self.network.broken.remove(&(from, to)) {
+            self.counts.add("reconnections of members", 1);
+            self.input(from, Input::Reconnected(message.to));
         }
         let message = &self.alter_message(from, message);
         let mut bytes = BytesMut::new();

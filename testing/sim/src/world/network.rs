@@ -1,6 +1,8 @@
 //! The network. Messages between servers may be lost, duplicated, late and out of order. Requests
 //! and replies of clients are delayed and lost as in the lab suite.
 
+use std::collections::BTreeSet;
+
 use pontoon_swarm::Rng;
 
 use super::Setup;
@@ -40,6 +42,8 @@ pub(crate) struct Network {
     rng: Rng,
     pub(crate) links: Links,
     pub(crate) unreliable: bool,
+    /// The links whose senders have noticed a broken connection, and haven't reconnected yet.
+    pub(crate) broken: BTreeSet<(Server, Server)>,
     late_requests: f64,
     up: Vec<Vec<bool>>,
     /// Additional delay of each link, in microseconds.
@@ -62,6 +66,7 @@ impl Network {
             rng,
             links: setup.links,
             unreliable: setup.unreliable,
+            broken: BTreeSet::new(),
             late_requests: setup.late_requests,
             up: vec![vec![true; servers]; servers],
             slower_us: vec![vec![0; servers]; servers],

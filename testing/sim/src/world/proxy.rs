@@ -7,8 +7,10 @@
 
 mod addresses;
 mod failovers;
+mod memory;
 mod pipelines;
 mod random_runs;
+mod redirects;
 mod restarts;
 mod retrying_clients;
 mod sockets;
@@ -40,13 +42,17 @@ pub use self::{addresses::AddressFault, retrying_clients::Library, timed_clients
 use self::{
     addresses::Listener,
     failovers::PROBE,
+    memory::MemoryEvent,
     restarts::{Phase, RestartEvent},
     retrying_clients::RetryingClient,
     sockets::Socket,
     timed_clients::TimedClient,
     visitors::Visitors,
 };
-use super::{Event, World, connections::ConnectionId};
+use super::{
+    Event, World,
+    connections::{Connection, ConnectionId},
+};
 use crate::{cluster::Server, time::MS, trace::trace};
 
 #[derive(Debug)]
@@ -117,6 +123,9 @@ pub(crate) enum ProxyEvent {
     /// A host that doesn't use the proxy changes a cache.
     OtherHost,
     Restart(RestartEvent),
+    Memory(MemoryEvent),
+    /// An application with a `REDIRECT` takes its next step.
+    Redirect(Box<redirects::Pair>),
     /// An address gets a random fault.
     Fault,
     /// Whole requests arrive at a server. `None` means that the server learns that the proxy has
@@ -134,15 +143,16 @@ impl World {
 
     /// Like [`World::add_proxy`], with all settings.
     pub fn add_proxy_with(&mut self, settings: Settings) {
-        let Settings { clerk, request_timeout, .. } = settings.clone();
+        let Settings { clerk, request_timeout, .. } = &settings;
         trace!(self, "the proxy gets the servers {:?}, and the timeout {request_timeout:?}", clerk.servers);
+        let router = self.new_router(&settings);
         self.proxy = Some(Proxy {
             pipelines: Pipelines::new(settings.pipelines),
             pipelines_at: 0,
             settings,
             needs_login: false,
             is_calm: false,
-            router: Router::new(clerk, request_timeout, self.rng.next(), self.now.into()),
+            router,
             ticks_at: 0,
             relays: BTreeMap::new(),
             sockets: BTreeMap::new(),
@@ -158,6 +168,15 @@ impl World {
             distances_us: BTreeMap::new(),
         });
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
+    }
+
+    fn new_router(&mut self, settings: &Settings) -> Router {
+        let mut router =
+            Router::new(settings.clerk.clone(), settings.request_timeout, self.rng.next(), self.now.into());
+        if settings.splits_commands {
+            router.split_commands();
+        }
+        router
     }
 
     /// The status that a connection sends, if it's the router's connection.
@@ -237,7 +256,7 @@ impl World {
             ProxyEvent::Requests(id, bytes) if self.connections.transports.contains(id) => {
                 self.on_frames(id, Side::Server, bytes)
             }
-            ProxyEvent::Requests(id, None) => self.change_connection(id, |open| open.machine.close()),
+            ProxyEvent::Requests(id, None) => self.change_connection(id, Connection::end_input),
             ProxyEvent::Requests(id, Some(bytes)) => {
                 let (mut parser, mut bytes) =
                     (RequestParser::new(RequestLimits::default()), BytesMut::from(bytes));
@@ -255,6 +274,8 @@ impl World {
             ProxyEvent::Visitor(id, step) => self.step_visitor(id, step),
             ProxyEvent::OtherHost => self.step_other_host(),
             ProxyEvent::Restart(event) => self.on_restart_event(event),
+            ProxyEvent::Memory(event) => self.on_memory_event(event),
+            ProxyEvent::Redirect(pair) => self.step_pair(pair),
             ProxyEvent::AdvancePipelines => self.advance_pipelines(),
             ProxyEvent::Fault => self.inject_address_fault(),
             ProxyEvent::Advance(application) => self.advance_relay(application),

@@ -160,6 +160,11 @@ impl World {
             self.report_closed(path, stream);
             return Some(self.now + 20 * MS);
         }
+        if let State::Closed { .. } = stream.state
+            && let Path { from: Host::Server(from), to: Host::Server(to), channel: Channel::Bulk } = path
+        {
+            self.input(from, Input::Reconnected(self.node_id(to)));
+        }
         stream.state = State::Flowing;
         if stream.unsent.is_empty() {
             return None;

@@ -4,10 +4,11 @@
 //! well-behaved client sees is their doing.
 
 use pontoon_clerk::ClerkOptions;
+use pontoon_kv::ClusterMode;
 use pontoon_proxy::Settings;
 use pontoon_resp::{Reply, cluster::Moved};
 
-use super::{Event, Library, ProxyEvent, World, restarts::RestartEvent, visitors::Kind};
+use super::{Event, Library, ProxyEvent, World, memory::MemoryEvent, restarts::RestartEvent, visitors::Kind};
 use crate::{
     check::{Violation, ensure},
     time::{MS, SECOND},
@@ -29,7 +30,14 @@ impl World {
         trace!(self, "the proxy has the password {:?}; clients need one: {needs_login}", options.password);
         let request_timeout = self.rng.chance(0.75).then_some(Settings::REQUEST_TIMEOUT);
         let pipelines = self.draw_pipeline_limits();
-        self.add_proxy_with(Settings { request_timeout, pipelines, ..Settings::new(options) });
+        let splits_commands = self.rng.chance(0.5);
+        self.applications.may_cross_slots = splits_commands;
+        self.add_proxy_with(Settings {
+            request_timeout,
+            pipelines,
+            splits_commands,
+            ..Settings::new(options)
+        });
         self.proxy().needs_login = needs_login;
         self.proxy().is_calm = is_calm;
         if !is_calm && self.rng.chance(0.7) {
@@ -37,6 +45,9 @@ impl World {
         }
         if !is_calm && self.rng.chance(0.5) {
             self.schedule_restart((SECOND, 4 * SECOND), RestartEvent::Due);
+        }
+        if !is_calm && self.rng.chance(0.5) {
+            self.schedule(SECOND, Event::Proxy(ProxyEvent::Memory(MemoryEvent::Shortage)));
         }
         for _ in 0..self.rng.below(4) {
             let library = Library {
@@ -46,6 +57,10 @@ impl World {
                 greets: self.rng.chance(0.7),
             };
             self.add_retrying_client(library);
+        }
+        // A cluster that can split refuses `REDIRECT`.
+        if self.setup.config.limits.cluster_mode != ClusterMode::Strict && self.rng.chance(0.5) {
+            self.schedule(SECOND, Event::Proxy(ProxyEvent::Redirect(Box::default())));
         }
         self.add_readers();
         for kind in [Kind::Bystander, Kind::ImpatientWorker, Kind::Misbehaving] {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use pontoon_clerk::machine::Input;
-use pontoon_proxy::{Drain, Pipelines, Relay, Router, Settings};
+use pontoon_proxy::{Drain, Pipelines, Relay};
 
 use super::{AddressFault, Event, Owner, ProxyEvent, World};
 use crate::{
@@ -184,9 +184,9 @@ impl World {
         }
         // A new proxy can't tell the two clusters apart.
         self.proxy().faults.retain(|_, (fault, _)| *fault != AddressFault::TakenOver);
-        let Settings { clerk, request_timeout, pipelines, .. } = self.proxy().settings.clone();
-        self.proxy().pipelines = Pipelines::new(pipelines);
-        self.proxy().router = Router::new(clerk, request_timeout, self.rng.next(), self.now.into());
+        let settings = self.proxy().settings.clone();
+        self.proxy().pipelines = Pipelines::new(settings.pipelines);
+        self.proxy().router = self.new_router(&settings);
         self.enter_phase(Phase::Serving);
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
     }

@@ -19,6 +19,8 @@ pub(super) struct Socket {
     pub(super) is_shut_down: bool,
     /// Whether the client has stopped reading, and the kernel's buffers are full.
     pub(super) is_stalled: bool,
+    /// Whether the proxy has no memory for this client's replies.
+    pub(super) is_paused: bool,
     /// Set once the relay has advanced.
     pub(super) seat: Option<Seat>,
     /// Number of bytes at the start of the relay's output that stand for earlier replies.
@@ -60,7 +62,7 @@ impl Socket {
     /// Advances a relay, without the replies that the driver would have left unread.
     pub(super) fn advance(&mut self, relay: &mut Relay, now: Duration, router: &mut Router) {
         let mut unread = Vec::new();
-        if self.is_stalled && !relay.takes_replies() {
+        if (self.is_stalled || self.is_paused) && !relay.takes_replies() {
             unread.extend(relay.ends().1.each().map(|end| (end.id, mem::take(end.from_server))));
         }
         relay.advance(now, router);
