@@ -181,27 +181,39 @@ async fn long_waiting_requests_retain_no_buffers() {
     assert!(next_is_copied().await);
 }
 
-#[tokio::test]
-async fn a_burst_of_uploads_waits_instead_of_being_evicted() {
+/// Sends the same bytes from 50 clients at once, to a server with 4 MiB for all of them.
+async fn send_burst(request: Vec<u8>, answer: Reply, expected: &str) {
     let (sender, inbox) = Inbox::new(1024);
     let network = Network::start(8.try_into().unwrap(), &sender).unwrap();
     let settings = Settings { client_memory_bytes_max: 4 * MIB, ..settings() };
     let server = Server::on(network.reactors().to_vec(), settings, inbox).await;
-    answer_all(&server, Reply::Ok);
-    let request = [&b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$500000\r\n"[..], &[b'v'; 500_000], b"\r\n"].concat();
+    answer_all(&server, answer);
     let mut clients = Vec::new();
     for _ in 0..50 {
-        clients.push((server.connect().await, request.clone()));
+        clients.push((server.connect().await, request.clone(), expected.to_owned()));
     }
-    let uploads = clients.into_iter().map(|(mut client, request)| async move {
+    let uploads = clients.into_iter().map(|(mut client, request, expected)| async move {
         // The uploads overlap, as they would on a real network.
         for part in request.chunks(20_000) {
             client.stream.write_all(part).await.unwrap();
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        assert_eq!(client.stream.read_u8().await.unwrap(), b'+');
+        client.expect(expected).await;
     });
     tokio::task::JoinSet::from_iter(uploads).join_all().await;
+}
+
+#[tokio::test]
+async fn a_burst_of_uploads_waits_instead_of_being_evicted() {
+    send_burst(frame(&["SET", "k", &"v".repeat(500_000)]), Reply::Ok, "+OK\r\n").await;
+}
+
+#[tokio::test]
+async fn a_burst_of_transactions_waits_instead_of_being_evicted() {
+    let writes = [frame(&["SET", "k", &"v".repeat(150_000)]), frame(&["SET", "k", "v"])].concat();
+    let request = [frame(&["MULTI"]), writes.repeat(3), frame(&["EXEC"])].concat();
+    let expected = format!("+OK\r\n{}*6\r\n{}", "+QUEUED\r\n".repeat(6), "+OK\r\n".repeat(6));
+    send_burst(request, Reply::Array(vec![Reply::Ok; 6]), &expected).await;
 }
 
 #[tokio::test]
@@ -230,6 +242,22 @@ async fn a_stalled_upload_is_closed_once_another_waits_for_it() {
     assert_eq!(observer.figure("stats", "evicted_clients").await, 0);
     observer.ask(&["SET", "k", &"v".repeat(MIB)], "+OK\r\n").await;
     stalled.expect_closed().await;
+}
+
+#[tokio::test]
+async fn an_idle_transaction_is_closed_only_if_it_holds_up_others() {
+    let server = Server::with(Settings { client_memory_bytes_max: 4 * MIB, ..settings() }, 1024).await;
+    answer_all(&server, Reply::Ok);
+    let (mut small, mut large) = (server.connect().await, server.connect().await);
+    for (client, count, bytes) in [(&mut small, 1, 30_000), (&mut large, 6, MIB / 2)] {
+        client.ask(&["MULTI"], "+OK\r\n").await;
+        for _ in 0..count {
+            client.ask(&["SET", "k", &"v".repeat(bytes)], "+QUEUED\r\n").await;
+        }
+    }
+    server.connect().await.ask(&["SET", "k", &"v".repeat(MIB)], "+OK\r\n").await;
+    large.expect_closed().await;
+    small.ask(&["DISCARD"], "+OK\r\n").await;
 }
 
 #[tokio::test]

@@ -68,7 +68,6 @@ impl Connection<'_> {
             }
             match self.input.next_request() {
                 Ok(Some((parsed, bytes))) => {
-                    self.end_upload();
                     // A large buffer would sit idle, or take the next upload without asking.
                     if bytes >= UPLOAD_BYTES_MIN && (self.input.buffer.is_empty() || !self.memory.is_ample())
                     {
@@ -77,6 +76,7 @@ impl Connection<'_> {
                     commands += 1;
                     self.host.state.on_request(bytes + self.input.buffer.len());
                     self.on_request(parsed, now);
+                    self.end_complete_upload();
                     is_over = self.time_slice.is_over_after(bytes);
                 }
                 Ok(None) if self.input.has_ended => self.machine.close(),
@@ -247,7 +247,8 @@ impl Connection<'_> {
             + self.multiplexed.as_ref().map_or(0, |own| own.queued_bytes(small_output, &self.input.limits));
         let usage =
             Usage { buffers: bytes - large_replies, small_replies: replies - large_replies, large_replies };
-        let must_send = next == Next::Bytes && self.input.is_uploading();
+        let must_send =
+            next == Next::Bytes && (self.upload == Upload::Receiving || self.input.is_uploading());
         let must_read = small_output > SHARE_BYTES_MIN
             && self.multiplexed.as_ref().is_none_or(|own| !own.stream.has_credit());
         self.memory.set_progress((must_send || must_read).then_some(self.progress));

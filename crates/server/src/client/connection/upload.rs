@@ -5,7 +5,7 @@
 
 use super::{Connection, Next};
 
-/// The state of a connection's latest request that has asked for memory.
+/// The state of a connection's latest request or transaction that has asked for memory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Upload {
     None,
@@ -19,7 +19,7 @@ impl Connection<'_> {
     /// Decides whether to read more of an incomplete request.
     pub(super) fn admit_upload(&mut self) -> Next {
         if !self.input.is_uploading() {
-            self.end_upload();
+            self.end_complete_upload();
         } else if let Some(bytes) = self.input.needed_bytes(self.memory.is_ample()) {
             if !self.memory.grow(bytes) {
                 self.upload = Upload::Waiting;
@@ -32,6 +32,15 @@ impl Connection<'_> {
             self.end_upload();
         }
         Next::Bytes
+    }
+
+    /// Ends the upload of a complete request, unless a transaction has queued it. That frees no
+    /// memory before `EXEC`, so its commands are one transfer.
+    pub(super) fn end_complete_upload(&mut self) {
+        let is_queued = || self.host.state.transaction.queue.as_ref().is_some_and(|queue| !queue.is_broken);
+        if self.upload != Upload::Receiving || !is_queued() {
+            self.end_upload();
+        }
     }
 
     /// Gives up the connection's claim to more memory.
