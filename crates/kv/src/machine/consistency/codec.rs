@@ -6,6 +6,9 @@ use crate::{
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
 };
 
+const UNRELEASED_STEP: &str = "it is from another development build of 0.2.0: start the cluster with that build, \
+    run `pontoon backup`, and run `pontoon restore` with this one";
+
 impl Encoding for Step {
     const NAME: &'static str = "step of the consistency check";
     const VERSION: u8 = 1;
@@ -32,7 +35,7 @@ impl Encoding for Step {
 
     fn read(from: &mut Decoder) -> Result<Step, DecodeError> {
         Ok(match (from.byte()?, from.varint()?) {
-            (tag @ (1 | 2 | 4), _) => skip_unreleased_step(tag, from)?,
+            (1 | 2 | 4, _) => return Err(DecodeError::Invalid(UNRELEASED_STEP)),
             (3, round) => Step::End(Index(round)),
             (5, after) => Step::Begin { after: Index(after), bytes: from.varint()? },
             (6, round) => Step::Report(Index(round), read_digest(from)?.into()),
@@ -43,19 +46,6 @@ impl Encoding for Step {
             (tag, _) => return Err(DecodeError::Tag { what: Step::NAME, tag }),
         })
     }
-}
-
-/// Reads a step that belongs to version 1 of the record, and returns one that has no effect.
-fn skip_unreleased_step(tag: u8, from: &mut Decoder) -> Result<Step, DecodeError> {
-    if tag != 4 {
-        from.varint()?;
-    }
-    if tag == 2 {
-        from.bytes()?;
-        from.array::<16>()?;
-        from.bytes()?;
-    }
-    Ok(Step::End(Index(0)))
 }
 
 impl Encoding for Consistency {
