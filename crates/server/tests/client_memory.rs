@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::Reply;
+use pontoon_random::{Rng, for_seeds, scaled};
 use pontoon_replica::{Answer, NotExecuted};
 use pontoon_server::{
     Settings,
@@ -181,39 +182,81 @@ async fn long_waiting_requests_retain_no_buffers() {
     assert!(next_is_copied().await);
 }
 
-/// Sends the same bytes from 50 clients at once, to a server with 4 MiB for all of them.
-async fn send_burst(request: Vec<u8>, answer: Reply, expected: &str) {
+/// Number of clients in a burst.
+const BURST_CLIENTS: usize = 50;
+
+/// A client's requests, each with the replies that it waits for before it continues.
+type Dialog = Vec<(Vec<u8>, String)>;
+
+/// Runs the dialogs at once, on a server with this much memory for all clients.
+async fn send_burst(memory_bytes: usize, dialogs: Vec<Dialog>, answer: Reply) {
     let (sender, inbox) = Inbox::new(1024);
     let network = Network::start(8.try_into().unwrap(), &sender).unwrap();
-    let settings = Settings { client_memory_bytes_max: 4 * MIB, ..settings() };
+    let settings = Settings { client_memory_bytes_max: memory_bytes, ..settings() };
     let server = Server::on(network.reactors().to_vec(), settings, inbox).await;
     answer_all(&server, answer);
     let mut clients = Vec::new();
-    for _ in 0..50 {
-        clients.push((server.connect().await, request.clone(), expected.to_owned()));
+    for dialog in dialogs {
+        clients.push((server.connect().await, dialog));
     }
-    let uploads = clients.into_iter().map(|(mut client, request, expected)| async move {
-        // The uploads overlap, as they would on a real network.
-        for part in request.chunks(20_000) {
-            client.stream.write_all(part).await.unwrap();
-            tokio::time::sleep(Duration::from_millis(1)).await;
+    let uploads = clients.into_iter().map(|(mut client, dialog)| async move {
+        for (request, expected) in dialog {
+            // The uploads overlap, as they would on a real network.
+            for part in request.chunks(20_000) {
+                client.stream.write_all(part).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            client.expect(expected).await;
         }
-        client.expect(expected).await;
     });
     tokio::task::JoinSet::from_iter(uploads).join_all().await;
 }
 
+/// A transaction that sets values of these sizes, and waits for every reply.
+fn transaction(sizes: &[usize]) -> Dialog {
+    let writes = sizes.iter().map(|size| (frame(&["SET", "k", &"v".repeat(*size)]), "+QUEUED\r\n".into()));
+    let results = format!("*{}\r\n{}", sizes.len(), "+OK\r\n".repeat(sizes.len()));
+    [vec![(frame(&["MULTI"]), "+OK\r\n".into())], writes.collect(), vec![(frame(&["EXEC"]), results)]]
+        .concat()
+}
+
+/// The same requests, all sent before the first reply is read.
+fn pipelined(dialog: Dialog) -> Dialog {
+    let (requests, replies): (Vec<_>, String) = dialog.into_iter().unzip();
+    vec![(requests.concat(), replies)]
+}
+
 #[tokio::test]
 async fn a_burst_of_uploads_waits_instead_of_being_evicted() {
-    send_burst(frame(&["SET", "k", &"v".repeat(500_000)]), Reply::Ok, "+OK\r\n").await;
+    let dialog = vec![(frame(&["SET", "k", &"v".repeat(500_000)]), "+OK\r\n".into())];
+    send_burst(4 * MIB, vec![dialog; BURST_CLIENTS], Reply::Ok).await;
 }
 
 #[tokio::test]
 async fn a_burst_of_transactions_waits_instead_of_being_evicted() {
-    let writes = [frame(&["SET", "k", &"v".repeat(150_000)]), frame(&["SET", "k", "v"])].concat();
-    let request = [frame(&["MULTI"]), writes.repeat(3), frame(&["EXEC"])].concat();
-    let expected = format!("+OK\r\n{}*6\r\n{}", "+QUEUED\r\n".repeat(6), "+OK\r\n".repeat(6));
-    send_burst(request, Reply::Array(vec![Reply::Ok; 6]), &expected).await;
+    let dialog = pipelined(transaction(&[150_000, 1].repeat(3)));
+    send_burst(4 * MIB, vec![dialog; BURST_CLIENTS], Reply::Array(vec![Reply::Ok; 6])).await;
+}
+
+#[test]
+fn no_client_is_evicted_from_a_random_burst_of_transactions() {
+    /// The size from which a request is an upload.
+    const UPLOAD: u64 = pontoon_net::memory::SHARE_BYTES_MIN as u64;
+    const SIZES: [(u64, u64); 4] = [(1, 100), (UPLOAD - 64, UPLOAD + 64), (UPLOAD, 5 * UPLOAD), (1, 600_000)];
+    for_seeds(0..scaled(50), |seed| {
+        let mut rng = Rng::new(seed);
+        let (commands, pipelining) = (1 + rng.index(6), *rng.pick(&[0.0, 0.5, 1.0]));
+        let ranges = [*rng.pick(&SIZES), *rng.pick(&SIZES), *rng.pick(&SIZES[2..])];
+        let dialogs = (0..BURST_CLIENTS).map(|_| {
+            let ranges: Vec<_> = (0..commands).map(|_| *rng.pick(&ranges)).collect();
+            let sizes: Vec<_> = ranges.into_iter().map(|range| rng.within(range) as usize).collect();
+            if rng.chance(pipelining) { pipelined(transaction(&sizes)) } else { transaction(&sizes) }
+        });
+        // Short commands never wait, so they must fit into the quarter that uploads leave free.
+        let memory_bytes = 4 * BURST_CLIENTS * (commands + 1) * UPLOAD as usize;
+        let burst = send_burst(memory_bytes, dialogs.collect(), Reply::Array(vec![Reply::Ok; commands]));
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(burst);
+    });
 }
 
 #[tokio::test]
