@@ -181,6 +181,8 @@ fn strict_mode_and_two_shards_refuse_the_same_proxied_requests() {
     }
     let mut differences = Vec::new();
     for request in &requests {
+        one.watchdog.reset();
+        two.watchdog.reset();
         for (database, is_queued) in [(0, false), (0, true), (1, false), (1, true)] {
             let [one, two] = proxies.each_ref().map(|proxy| {
                 let mut client = proxy.connect();
