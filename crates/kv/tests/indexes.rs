@@ -258,6 +258,27 @@ fn a_document_over_budget_is_refused_or_reported() {
 }
 
 #[test]
+fn a_write_retries_only_as_many_documents_as_it_could_rewrite() {
+    let mut group = slow_group();
+    group.set_limits(Limits { write_memory_max: 16 << 20, ..group.limits });
+    let text = |bytes| format!("\"{}\"", " ".repeat(bytes));
+    let document = format!("{{\"t\":{},\"n\":1}}", text(1_000_000));
+    apply(&mut group, ["a", "b", "c"].map(|key| words(&["JSON.SET", key, "$", &document])));
+    let fields: String = (0..20).map(|number| format!(" $.t AS f{number} TEXT")).collect();
+    assert_eq!(run(&mut group, &format!("FT.CREATE i ON JSON SCHEMA{fields}")), Reply::Ok);
+    settle(&mut group);
+    // Every document that is tried again now succeeds.
+    group.limits.write_memory_max = 128 << 20;
+    group.machine.apply(&[group.entry(&[admin(group.limits.settings())])]).unwrap();
+    for (bytes, failures) in [(240_000, 3), (260_000, 2), (510_000, 0)] {
+        let changes = ["a", "b", "c"].map(|key| [key, "$.n", "2"]).concat();
+        apply(&mut group, [words(&[&["JSON.MSET", "other", "$", &text(bytes)], &changes[..]].concat())]);
+        settle(&mut group);
+        assert_eq!(summary(&group).failures, failures, "after {bytes} bytes");
+    }
+}
+
+#[test]
 fn keys_can_be_evicted_with_the_maximum_number_of_indexes() {
     let mut group = slow_group();
     for number in 0..512 {

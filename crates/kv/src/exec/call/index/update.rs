@@ -53,7 +53,8 @@ impl Call<'_, '_> {
         for changes in changes.chunk_by(|one, other| one.index == other.index) {
             let Some(definition) = self.log().indexes.get(changes[0].index) else { continue };
             StoredIndex::open(self, definition)?.maintain(self, |index, call| {
-                changes.iter().try_for_each(|change| index.apply(call, change))
+                let mut corrected_bytes = 0;
+                changes.iter().try_for_each(|change| index.apply(call, change, &mut corrected_bytes))
             })?;
         }
         Ok(())
@@ -114,7 +115,14 @@ impl StoredIndex {
 
     /// Makes the index reflect a write. Only a client that adds data can run out of budget here, so
     /// imports never get stuck, and an unindexed document can always be changed or moved.
-    fn apply(&mut self, call: &mut Call, change: &DocumentChange) -> Result<(), Failure> {
+    ///
+    /// `corrected_bytes` sums up the over-budget documents that the command has queued again.
+    fn apply(
+        &mut self,
+        call: &mut Call,
+        change: &DocumentChange,
+        corrected_bytes: &mut u64,
+    ) -> Result<(), Failure> {
         let DocumentChange { store_key, key, kind, old_bytes, .. } = change;
         let old = self.document_record(call, store_key)?;
         let Some(head) = self.document(call, store_key, key)? else {
@@ -122,8 +130,12 @@ impl StoredIndex {
         };
         let bytes = document_bytes(&head);
         // Rewriting much of a document may bring it within the budget, even if it doesn't shrink.
+        // The arguments count only once, or a small write could retry any number of documents.
         let is_correction = old.is_some_and(|old| old.status == Status::OverBudget)
-            && 4 * call.args().iter().map(|arg| arg.len() as u64).sum::<u64>() >= bytes;
+            && 4 * call.args().iter().map(|arg| arg.len() as u64).sum::<u64>() >= *corrected_bytes + bytes;
+        if is_correction {
+            *corrected_bytes += bytes;
+        }
         // A conversion makes a document larger, even if its text has shrunk.
         let adds_data = call.spec().has(DENYOOM)
             && bytes >= *old_bytes
