@@ -8,6 +8,7 @@
 //! 3. The oldest waiting transfer may finish regardless, or a pool full of halves would deadlock.
 //!    If it stalls, the newest ones go first for a while, because others of its age may stall too.
 //! 4. While clients wait, those that exceed their share and make too little progress are closed.
+//!    A client that pauses between the requests of a transaction only loses its turn to finish.
 //!
 //! Some memory grows without asking, so the pool's owner must also enforce a hard limit.
 
@@ -39,6 +40,8 @@ pub struct Holding {
     /// The bytes that the client has sent or read since it connected, if it must send or read more
     /// for its memory to be freed. `None` if the delay is ours, or if there is none.
     pub progress: Option<u64>,
+    /// Whether the client is between two requests of a transfer, where a pause is legitimate.
+    pub is_paused: bool,
 }
 
 /// The memory of all clients, which are identified by numbers that the owner chooses.
@@ -68,6 +71,7 @@ struct Client {
     ticket: Option<u64>,
     /// The start of the client's current period, and its progress at that time.
     period: Option<(Instant, u64)>,
+    is_paused: bool,
 }
 
 /// The client that may exceed its share to finish a transfer.
@@ -99,9 +103,15 @@ impl Pool {
     }
 
     /// Records a client's state, and adds the client if it's new.
-    pub fn set(&mut self, id: u64, Holding { bytes, progress }: Holding, now: Instant) {
-        let due = (bytes / 8).max(if self.is_finishing(id) { FINISHER_PROGRESS_BYTES_MIN } else { 1 });
+    pub fn set(&mut self, id: u64, Holding { bytes, progress, is_paused }: Holding, now: Instant) {
+        let is_finishing = self.is_finishing(id);
+        let due = (bytes / 8).max(if is_finishing { FINISHER_PROGRESS_BYTES_MIN } else { 1 });
         self.update(id, |client| {
+            // A pause counts only against the client that all others are waiting for.
+            if client.is_paused && !is_finishing {
+                client.period = None;
+            }
+            client.is_paused = is_paused;
             client.held = bytes;
             client.period = progress.map(|progress| {
                 client.period.filter(|(_, start)| progress < start + due as u64).unwrap_or((now, progress))
@@ -185,14 +195,19 @@ impl Pool {
             if let Some(&(_, bytes)) = client.ticket.and_then(|ticket| self.line.get(&ticket)) {
                 review.wake.extend(self.allows(id, bytes).then_some(id));
             } else if is_urgent
-                && (client.held > self.share() || self.is_finishing(id))
+                && (client.held > self.share() && !client.is_paused || self.is_finishing(id))
                 && client.period.is_some_and(|(since, _)| is_over(since))
             {
                 review.close.push(id);
             }
         }
-        if review.close.iter().any(|id| self.is_finishing(*id)) {
+        if let Some(&id) = review.close.iter().find(|id| self.is_finishing(**id)) {
             self.stalled_at = Some(now);
+            if self.clients[&id].is_paused {
+                review.close.retain(|other| *other != id);
+                self.finish(id, now);
+                self.settle(id);
+            }
         }
         review
     }

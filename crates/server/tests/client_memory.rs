@@ -288,7 +288,7 @@ async fn a_stalled_upload_is_closed_once_another_waits_for_it() {
 }
 
 #[tokio::test]
-async fn an_idle_transaction_is_closed_only_if_it_holds_up_others() {
+async fn an_idle_transaction_loses_its_turn_but_not_its_connection() {
     let server = Server::with(Settings { client_memory_bytes_max: 4 * MIB, ..settings() }, 1024).await;
     answer_all(&server, Reply::Ok);
     let (mut small, mut large) = (server.connect().await, server.connect().await);
@@ -299,8 +299,8 @@ async fn an_idle_transaction_is_closed_only_if_it_holds_up_others() {
         }
     }
     server.connect().await.ask(&["SET", "k", &"v".repeat(MIB)], "+OK\r\n").await;
-    large.expect_closed().await;
     small.ask(&["DISCARD"], "+OK\r\n").await;
+    large.ask(&["DISCARD"], "+OK\r\n").await;
 }
 
 #[tokio::test]

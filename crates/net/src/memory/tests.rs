@@ -4,12 +4,16 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
+fn holding(bytes: usize, progress: Option<u64>) -> Holding {
+    Holding { bytes, progress, is_paused: false }
+}
+
 /// A pool of 64 MiB, in which clients 0, 1 and so on hold this many MiB and must send more.
 fn pool(holdings: &[usize]) -> (Pool, Instant) {
     let (mut pool, now) = (Pool::default(), Instant::now());
     pool.set_capacity(64 * MIB);
     for (id, mib) in (0..).zip(holdings) {
-        pool.set(id, Holding { bytes: mib * MIB, progress: Some(0) }, now);
+        pool.set(id, holding(mib * MIB, Some(0)), now);
     }
     (pool, now)
 }
@@ -18,7 +22,7 @@ fn pool(holdings: &[usize]) -> (Pool, Instant) {
 fn small_transfers_pass_large_ones_despite_idle_clients() {
     let (mut pool, now) = pool(&[16, 16, 16]);
     for id in 10..2010 {
-        pool.set(id, Holding { bytes: 4 << 10, progress: None }, now);
+        pool.set(id, holding(4 << 10, None), now);
     }
     assert!(!pool.grow(0, MIB, now));
     assert!(pool.grow(10, MIB, now));
@@ -44,7 +48,7 @@ fn only_slow_holders_are_closed_and_only_while_others_wait() {
     assert_eq!(pool.review(now), Review::default());
     let now = now + PROGRESS_PERIOD;
     for (id, progress) in [(1, Some(1000)), (2, Some(2 << 20)), (3, None)] {
-        pool.set(id, Holding { bytes: 12 * MIB, progress }, now);
+        pool.set(id, holding(12 * MIB, progress), now);
     }
     assert_eq!(pool.review(now).close, [1]);
 }
@@ -65,13 +69,32 @@ fn a_new_transfer_does_not_wait_for_a_crowd_to_stall_in_turn() {
     let (mut pool, now) = pool(&[1; 50]);
     assert!((0..=50).all(|id| !pool.grow(id, MIB, now)));
     assert_eq!(pool.admit(now), Some(0));
-    pool.set(0, Holding { bytes: 2 * MIB, progress: Some(0) }, now);
+    pool.set(0, holding(2 * MIB, Some(0)), now);
     let now = now + PROGRESS_PERIOD;
     assert_eq!(pool.review(now).close, [0]);
     pool.remove(0);
     assert_eq!(pool.admit(now), Some(50));
     pool.remove(50);
     assert_eq!(pool.admit(now + PROGRESS_PERIOD), Some(1), "old transfers don't starve");
+}
+
+#[test]
+fn a_pause_between_requests_costs_only_the_turn() {
+    let (mut pool, now) = pool(&[25, 25]);
+    assert!(!pool.grow(0, MIB, now) && !pool.grow(2, 20 * MIB, now) && !pool.grow(3, 20 * MIB, now));
+    assert_eq!(pool.admit(now), Some(0));
+    assert!(pool.grow(0, MIB, now));
+    for id in [0, 1] {
+        pool.set(id, Holding { is_paused: true, ..holding(25 * MIB, Some(0)) }, now);
+    }
+    assert_eq!(pool.admit(now), None);
+    let now = now + PROGRESS_PERIOD;
+    assert_eq!(pool.review(now), Review::default());
+    assert_eq!(pool.admit(now), Some(3));
+    // The next request gets a whole period.
+    pool.set(1, holding(25 * MIB, Some(100)), now);
+    assert_eq!(pool.review(now + PROGRESS_PERIOD / 2), Review::default());
+    assert_eq!(pool.review(now + PROGRESS_PERIOD).close, [1]);
 }
 
 /// A client that doubles its buffer whenever it's full.
@@ -109,7 +132,7 @@ fn healthy_transfers_all_finish_within_the_capacity() {
                     let more = upload.held.max(64 << 10).min(upload.size - upload.held);
                     upload.is_waiting = !pool.grow(id, more, now);
                     upload.held += if upload.is_waiting { 0 } else { more };
-                    pool.set(id, Holding { bytes: upload.held, progress: Some(upload.held as u64) }, now);
+                    pool.set(id, holding(upload.held, Some(upload.held as u64)), now);
                 }
                 true
             });

@@ -196,7 +196,7 @@ impl Share<'_> {
             return;
         }
         self.reception = self.memory.with_pool(|pool, now| {
-            pool.set(id, Holding { bytes, progress: has_output.then_some(progress) }, now);
+            pool.set(id, Holding { bytes, progress: has_output.then_some(progress), is_paused: false }, now);
             let next = match self.reception {
                 Reception::Refused(wanted) => match self.ask(pool, wanted, now) {
                     true => Reception::Granted,

@@ -105,6 +105,8 @@ pub(crate) struct Share<'a> {
     holder: Arc<Holder>,
     /// See [`Holding::progress`].
     progress: Option<u64>,
+    /// See [`Holding::is_paused`].
+    is_paused: bool,
     /// Whether the next [`Share::set`] must reach the pool, however small the change.
     is_stale: bool,
 }
@@ -171,7 +173,7 @@ impl Memory {
         let id = self.last_holder.fetch_add(1, Ordering::Relaxed);
         let holder = Arc::new(Holder { stalled_since: AtomicU64::new(u64::MAX), ..Holder::default() });
         self.holders.lock().by_id.insert(id, holder.clone());
-        Share { memory: self, id, holder, progress: None, is_stale: false }
+        Share { memory: self, id, holder, progress: None, is_paused: false, is_stale: false }
     }
 
     /// Accounts for replies until their connections receive them. Returns `None` if they're too
@@ -348,7 +350,8 @@ impl Share<'_> {
         self.change(|holders| {
             holder.usage.replace(before, usage);
             memory.total.replace(before, usage);
-            let holding = Holding { bytes: usage.buffers, progress: self.progress };
+            let holding =
+                Holding { bytes: usage.buffers, progress: self.progress, is_paused: self.is_paused };
             holders.buffers.set(self.id, holding, Instant::now().into_std());
             if usage.buffers > before.buffers && memory.total.get().buffers > memory.buffer_bytes_max() {
                 memory.limit_buffers(holders, limits);
@@ -356,9 +359,10 @@ impl Share<'_> {
         });
     }
 
-    /// Sets the [`Holding::progress`] that the next [`Share::set`] reports.
-    pub(crate) fn set_progress(&mut self, progress: Option<u64>) {
+    /// Sets the parts of the [`Holding`] that the next [`Share::set`] reports besides the memory.
+    pub(crate) fn set_progress(&mut self, progress: Option<u64>, is_paused: bool) {
         self.is_stale |= std::mem::replace(&mut self.progress, progress) != progress;
+        self.is_stale |= std::mem::replace(&mut self.is_paused, is_paused) != is_paused;
     }
 
     /// See [`Pool::grow`]. When it's time to ask again, [`Share::evicted`] calls its waker.

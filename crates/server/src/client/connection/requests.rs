@@ -251,7 +251,8 @@ impl Connection<'_> {
             next == Next::Bytes && (self.upload == Upload::Receiving || self.input.is_uploading());
         let must_read = small_output > SHARE_BYTES_MIN
             && self.multiplexed.as_ref().is_none_or(|own| !own.stream.has_credit());
-        self.memory.set_progress((must_send || must_read).then_some(self.progress));
+        let is_paused = must_send && !must_read && !self.input.is_uploading();
+        self.memory.set_progress((must_send || must_read).then_some(self.progress), is_paused);
         self.memory.set(usage, self.host.output.stalled_since(), &self.input.limits);
         self.in_transit.clear();
         // The next upload may have begun before the previous one was answered.
