@@ -150,8 +150,9 @@ impl Backup {
         let is_selected = |(_, info): &Row| {
             info.as_ref().is_ok_and(|info| !info.is_proxied && Some(info.slots.shard()) == only)
         };
-        // Servers of the selected shard are used as given, because their data may differ.
-        if given.iter().all(is_selected) {
+        // Servers of the selected shard are used as given, because their data may differ. Without
+        // any answer, nothing is known about shards, so the error must be about the servers.
+        if given.iter().all(is_selected) || given.iter().all(|(_, info)| info.is_err()) {
             return Incoming::begin(given, &access, freshness).map(|incoming| Backup::File(incoming.into()));
         }
         let mut discovered = shards::discover(given, &access)?;

@@ -398,4 +398,8 @@ fn a_shards_backup_comes_from_the_given_server() {
             .run_at(id, &["backup", name(&cluster.path("backup")), "--shard", "8192"])
             .expect(0, &[&format!("from {}", cluster.address(id))]);
     }
+    cluster.kill(4);
+    cluster
+        .run_at(4, &["backup", name(&cluster.path("backup")), "--shard", "8192"])
+        .expect(1, &["no server can provide a backup"]);
 }
