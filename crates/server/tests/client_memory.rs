@@ -220,7 +220,7 @@ fn transaction(sizes: &[usize]) -> Dialog {
         .concat()
 }
 
-/// The same requests, all sent before the first reply is read.
+/// Joins the requests, so that all are sent before the first reply is read.
 fn pipelined(dialog: Dialog) -> Dialog {
     let (requests, replies): (Vec<_>, String) = dialog.into_iter().unzip();
     vec![(requests.concat(), replies)]
