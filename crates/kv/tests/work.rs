@@ -52,15 +52,17 @@ fn restarting_a_scan_is_expensive() {
 
 #[test]
 fn hashing_a_long_member_is_metered() {
-    let mut group = Group::with(FEW_STEPS);
-    group.run(&format!("SADD long {}", "x".repeat(100_000)));
-    group.run("SADD other a");
-    for name in ["SDIFFSTORE result", "ZDIFFSTORE result KEYS"] {
-        let line = |others| {
-            format!("{name} long{}", " other".repeat(others)).replace("KEYS", &(others + 1).to_string())
-        };
-        assert_eq!(execute_late(&mut group, &line(10)), Reply::Integer(1));
-        assert_eq!(execute_late(&mut group, &line(400)), too_many_steps());
+    // The frozen price of level 1 is a quarter of today's.
+    for (mut group, fitting) in [(at_level_1(FEW_STEPS), 100), (Group::with(FEW_STEPS), 25)] {
+        group.run(&format!("SADD long {}", "x".repeat(100_000)));
+        group.run("SADD other a");
+        for name in ["SDIFFSTORE result", "ZDIFFSTORE result KEYS"] {
+            let line = |others| {
+                format!("{name} long{}", " other".repeat(others)).replace("KEYS", &(others + 1).to_string())
+            };
+            assert_eq!(execute_late(&mut group, &line(fitting)), Reply::Integer(1));
+            assert_eq!(execute_late(&mut group, &line(4 * fitting)), too_many_steps());
+        }
     }
 }
 

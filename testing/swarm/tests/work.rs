@@ -22,7 +22,7 @@ use pontoon_swarm::Syntax;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Maximum time per step, as a multiple of the median of commands with many steps. The slowest
-/// commands take about 12 times as long, and an unmetered loop takes hundreds.
+/// commands take up to about 20 times as long, and an unmetered loop takes hundreds.
 const RATIO_MAX: u64 = 60;
 /// Steps after which a command is stopped.
 const STEPS_MAX: u64 = 10_000;

@@ -31,7 +31,7 @@ use crate::{
 /// The revision of level 2. Until that level is released, raise this whenever a write's result or
 /// step count changes. Data directories and archives record it, so that a development build refuses
 /// to replay the log of another one. Backups have no log, and move between revisions.
-pub const REVISION: u32 = 2;
+pub const REVISION: u32 = 3;
 
 /// Identifies how this binary executes a log: its version and [`REVISION`], as in `0.2.0+1`.
 pub fn revised_version() -> String {

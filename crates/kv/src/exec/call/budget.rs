@@ -20,8 +20,11 @@ use crate::{
     redis::slot::ScanPosition,
 };
 
-/// Number of bytes of a key or member that a command can hash in one step.
-const HASHED_BYTES_PER_STEP: usize = 4096;
+/// Number of bytes of a key or member that a command can hash in one step. On a CPU without SHA
+/// instructions, SHA-256 takes about 6 µs for them.
+const HASHED_BYTES_PER_STEP: usize = 1024;
+/// The frozen value of [`HASHED_BYTES_PER_STEP`] at feature level 1.
+const FIRST_HASHED_BYTES_PER_STEP: usize = 4096;
 /// Total size of the records that a reply may reference as slices. Beyond this, it copies.
 const SHARED_BYTES_MAX: usize = 4 << 20;
 /// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
@@ -195,9 +198,12 @@ impl Call<'_, '_> {
     /// Counts the work of hashing a key or a member. A command may hash a long one many times.
     pub(crate) fn spend_on_hash(&mut self, hashed: &[u8]) -> Result<(), Failure> {
         if hashed.len() < HASHED_BYTES_PER_STEP {
-            Ok(())
-        } else {
-            self.spend((hashed.len() / HASHED_BYTES_PER_STEP) as u64)
+            return Ok(());
+        }
+        let bytes = if self.has_first_prices() { FIRST_HASHED_BYTES_PER_STEP } else { HASHED_BYTES_PER_STEP };
+        match hashed.len() / bytes {
+            0 => Ok(()),
+            steps => self.spend(steps as u64),
         }
     }
 
