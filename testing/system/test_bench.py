@@ -3,13 +3,12 @@
 import pytest
 
 from cluster import PORT, ROOT, Connection, Programs, compiled, encode, eventually, run
-from harness import both_forms
 
 
-@pytest.mark.tools("redis", "kvrocks", "node-applications")
-@both_forms(long=[pytest.mark.nightly, pytest.mark.tools("network", "deployment", "python-clients", "node-clients")])
-def test_bench(pontoon, short):
-    tables = "proxy disk" if short else "summary latency patterns proxy zones search disk steps failover"
+@pytest.mark.tools("redis", "kvrocks", "node-applications", "network", "deployment", "python-clients", "node-clients")
+@pytest.mark.nightly
+def test_bench(pontoon):
+    tables = "summary latency patterns proxy zones search disk steps failover"
     print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, *tables.split()))
 
 

@@ -54,7 +54,7 @@ def overflowing_blocks(page, book, name):
 @both_forms()
 def test_manual(page, short):
     book = Path(run(ROOT / "packaging/manual").strip()).as_uri()
-    found = {term: open_first_result(page, book, term) for term in FIRST_RESULTS}
-    assert found == {term: f"{book}/docs/{name}.html" for term, name in FIRST_RESULTS.items()}
+    for term, name in list(FIRST_RESULTS.items())[: 1 if short else None]:
+        assert open_first_result(page, book, term) == f"{book}/docs/{name}.html", term
     problems = [block for name in (USER_PAGES[:5] if short else USER_PAGES) for block in overflowing_blocks(page, book, name)]
     assert not problems, "\n".join(problems)

@@ -1,6 +1,6 @@
 """Kills one of four shards under a single ioredis connection, which must get no errors for the other shards' keys.
 
-The long form first compares that connection's speed with one shard and with four.
+The test first compares that connection's speed with one shard and with four.
 """
 
 import json
@@ -12,7 +12,6 @@ import time
 import pytest
 
 from cluster import SERVERS, Connection, client_command, encode, print_header, print_row
-from harness import TIMING_SENSITIVE, both_forms
 
 # Each split's slot, and a server of the shard that splits. The last new shard has the last quarter.
 SPLITS = [(8192, 1), (4096, 1), (12288, 4)]
@@ -81,11 +80,10 @@ def kill_shard(four):
 
 
 @pytest.mark.tools("node-clients")
-@both_forms(short=TIMING_SENSITIVE)
-def test_multiplexed(new_cluster, short):
+@pytest.mark.nightly
+def test_multiplexed(new_cluster):
     four = start(new_cluster, SPLITS)
-    if not short:
-        compare(start(new_cluster, []), four)
+    compare(start(new_cluster, []), four)
     # This is the last chance to compare the replicas of the shard that dies.
     four.check_replicas()
     kill_shard(four)

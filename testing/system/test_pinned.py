@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from cluster import PATIENT, WAIT_SECONDS_MAX, Connection, client_command, progress, wait_for
-from harness import TIMING_SENSITIVE, both_forms
 from test_shards import BUSY_FLAGS, SPLITS, Shards
 
 # For each database: the application's tool and script, the pinned slot, and a command that measures progress.
@@ -26,6 +25,7 @@ APPLICATIONS = {
     5: ("node-applications", "bullmq_untagged.js", 9000, "ZCARD bull:mail:completed"),
 }
 SPREAD = 6
+PAUSE_SECONDS = 0.05
 
 
 def connect(port, database):
@@ -34,13 +34,13 @@ def connect(port, database):
     return connection
 
 
-def count_in_all_shards(port, until, pause):
+def count_in_all_shards(port, until):
     connection, rounds = connect(port, SPREAD), 0
     while not until.exists():
         rounds += 1
         # Each quarter of the slots has one of these keys.
         assert [int(connection.call("INCR", key)) for key in "abcd"] == [rounds] * 4
-        time.sleep(pause)
+        time.sleep(PAUSE_SECONDS)
     return f"the spread database: each of {4 * rounds} writes ran once"
 
 
@@ -66,9 +66,8 @@ def kill_with_workers(process):
 
 
 @pytest.mark.tools(*(tool for tool, *_ in APPLICATIONS.values()))
-@both_forms(short=TIMING_SENSITIVE)
-def test_pinned(new_cluster, short):
-    splits, pause = (SPLITS[:1], 0.5) if short else (SPLITS, 0.05)
+@pytest.mark.nightly
+def test_pinned(new_cluster):
     cluster = new_cluster(*BUSY_FLAGS, kind=Shards)
     with ThreadPoolExecutor() as threads, contextlib.ExitStack() as end:
         cluster.bootstrap()
@@ -76,14 +75,14 @@ def test_pinned(new_cluster, short):
         cluster.run("pin", ",".join(f"{database}:{pin}" for database, (_, _, pin, _) in APPLICATIONS.items()))
         until, processes = cluster.directory / "until", {}
         end.callback(until.touch)
-        environment = {**os.environ, "PONTOON_CI_UNTIL": str(until), "PONTOON_CI_PAUSE": str(pause)}
+        environment = {**os.environ, "PONTOON_CI_UNTIL": str(until), "PONTOON_CI_PAUSE": str(PAUSE_SECONDS)}
         for database, (tool, script, *_) in APPLICATIONS.items():
             command = client_command(tool, script, cluster.port)
             processes[database] = cluster.spawn(script, command, env=environment, start_new_session=True)
             end.callback(kill_with_workers, processes[database])
-        spread = threads.submit(count_in_all_shards, cluster.port, until, pause)
+        spread = threads.submit(count_in_all_shards, cluster.port, until)
         await_work(cluster, processes)
-        for at, victim, at_cut in splits:
+        for at, victim, at_cut in SPLITS:
             progress(f"split at {at}, with kill -9 of the {victim} in the phase {cluster.split_with_fault(at, victim, at_cut)}")
             await_work(cluster, processes)
         check_placement(cluster)
