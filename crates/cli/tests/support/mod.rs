@@ -12,9 +12,12 @@ pub mod tokens;
 
 use std::{
     env, fs,
-    net::SocketAddr,
+    net::{SocketAddr, UdpSocket},
     path::{Path, PathBuf},
-    sync::atomic::{AtomicBool, AtomicU16, Ordering},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, AtomicU16, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -79,7 +82,7 @@ pub fn write_certificate(directory: &Path, host: &str) -> [String; 2] {
     [certificate, key].map(|file| file.display().to_string())
 }
 
-/// Returns a free port that no other test of this process gets.
+/// Returns a free port that no other test gets, even in another process.
 pub fn free_port() -> u16 {
     free_ports(1)
 }
@@ -94,11 +97,20 @@ pub fn free_ports(count: u16) -> u16 {
         // Every other block of 1,000 ports is reserved for peer ports.
         let first = 10_000 + number / 1000 * 2000 + number % 1000;
         let fits = number % 1000 + count <= 1000;
-        if fits && (first..first + count).all(|port| is_free(port) && is_free(port + 1000)) {
+        let is_ours = fits && (number..number + count).all(claim);
+        if is_ours && (first..first + count).all(|port| is_free(port) && is_free(port + 1000)) {
             return first;
         }
     }
     panic!("no free port");
+}
+
+/// Claims the block of 100 around the `number`th test port, unless another process has it. A port
+/// looks free while its server is down, so a UDP socket locks the block until this process ends.
+fn claim(number: u16) -> bool {
+    static LOCKS: [OnceLock<Option<UdpSocket>>; 100] = [const { OnceLock::new() }; 100];
+    let block = number / 100;
+    LOCKS[usize::from(block)].get_or_init(|| UdpSocket::bind(("127.0.0.1", 10_000 + block)).ok()).is_some()
 }
 
 /// Returns the files in a directory with this suffix, newest last.
