@@ -21,8 +21,10 @@ use pontoon_swarm::Words;
 use crate::support::{Cluster, Connection, FULL_SIZE_LOG};
 
 const MIB: usize = 1 << 20;
-/// Timeout for servers and clients. The heaviest requests compute for several seconds.
+/// Client timeout. The heaviest requests take half a minute, because their data exceeds the cache.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(100);
+/// Timeout for the last of six such requests that are sent at once.
+const BURST_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_mul(6);
 
 /// Serializes the tests, because each takes a gigabyte and all available CPU time.
 fn take_turn() -> MutexGuard<'static, ()> {
@@ -41,7 +43,7 @@ fn end_throttling(client: &mut Connection) {
 fn start(limits: &Limits) -> Cluster {
     let steps = format!("--write-steps-max={}", limits.write_steps_max);
     let memory = format!("--write-memory-max={}", limits.write_memory_max);
-    let timeout = format!("--request-timeout={}s", REQUEST_TIMEOUT.as_secs());
+    let timeout = format!("--request-timeout={}s", BURST_TIMEOUT.as_secs());
     let cluster = Cluster::start(
         1,
         &["--memory-bytes=256MiB", "--store-bytes=128MiB", FULL_SIZE_LOG, &timeout, &steps, &memory],
@@ -79,7 +81,13 @@ fn replay(cluster: &mut Cluster) {
     let committed = cluster.figure(1, "raft_commit_index").unwrap();
     cluster.kill(1);
     cluster.restart(1);
-    cluster.await_applied(1, committed);
+    // The log can hold any number of slow writes, so the time limit applies to each of them.
+    let mut applied = 0;
+    while applied < committed {
+        cluster.await_applied(1, applied + 1);
+        applied = cluster.figure(1, "raft_applied_index").unwrap();
+        cluster.watchdog.reset();
+    }
 }
 
 /// Splits a line into words. Tabs aren't separators.

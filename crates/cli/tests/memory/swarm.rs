@@ -11,8 +11,11 @@ use bytes::Bytes;
 use pontoon_kv::{Command, Database};
 use pontoon_resp::Reply;
 use pontoon_swarm::{Generator, Repetition, Shape, Target, seeds};
+use pontoon_watchdog::Watchdog;
 
-use super::{MIB, call, check_peak, end_throttling, pipeline, replay, start, take_turn, words};
+use super::{
+    BURST_TIMEOUT, MIB, call, check_peak, end_throttling, pipeline, replay, start, take_turn, words,
+};
 use crate::support::{Connection, proxy::Proxy};
 
 /// Commands that initialize the keys, and commands that are pushed to a limit.
@@ -32,7 +35,7 @@ fn requests_at_the_limits_are_answered_within_the_memory_limit() {
         let proxy = generator.rng.chance(0.3).then(|| Proxy::start(&cluster, &["--memory-bytes", "256MiB"]));
         println!("PONTOON_SEED={seed}: {limits:?}, proxy: {}", proxy.is_some());
         let connect = || proxy.as_ref().map_or_else(|| cluster.connect(1), Proxy::connect);
-        let mut client = Client { connection: connect(), requests: 0 };
+        let mut client = Client { connection: connect(), requests: 0, watchdog: &cluster.watchdog };
         for _ in 0..FIRST_COMMANDS {
             client.is_permitted(&Repetition::draw(&mut generator), 1);
         }
@@ -42,16 +45,14 @@ fn requests_at_the_limits_are_answered_within_the_memory_limit() {
             // A small command takes seconds to reach a limit.
             let count_max = if generator.rng.chance(0.02) { 1 << 20 } else { 1 << 12 };
             let count = client.find_limit(&repetition, count_max);
-            cluster.watchdog.reset();
             if (1..count_max).contains(&count) {
                 // Together, large requests may exceed the client memory budget. Large replies wait.
                 let is_small = repetition.request_bytes(count) < 4 * MIB;
                 let clients = if is_small && count < 10_000 && proxy.is_none() { 3 } else { 1 };
                 end_throttling(&mut client.connection);
-                send_at_once(&repetition, count, (0..clients).map(|_| connect()));
+                send_at_once(&repetition, count, (0..clients).map(|_| connect()), &cluster.watchdog);
             }
             println!("    {count} times, with a peak of {} MiB", check_peak(&cluster, &limits));
-            cluster.watchdog.reset();
         }
         replay(&mut cluster);
         check_peak(&cluster, &limits);
@@ -59,7 +60,12 @@ fn requests_at_the_limits_are_answered_within_the_memory_limit() {
 }
 
 /// Sends a request twice in a pipeline, on each of these connections.
-fn send_at_once(repetition: &Repetition, count: usize, connections: impl Iterator<Item = Connection>) {
+fn send_at_once(
+    repetition: &Repetition,
+    count: usize,
+    connections: impl Iterator<Item = Connection>,
+    watchdog: &Watchdog,
+) {
     thread::scope(|scope| {
         for (number, mut connection) in connections.enumerate() {
             let requests =
@@ -67,10 +73,13 @@ fn send_at_once(repetition: &Repetition, count: usize, connections: impl Iterato
             scope.spawn(move || {
                 // If the first copies no longer fit, the later ones are throttled.
                 let throttled = Reply::from(pontoon_kv::CommandError::THROTTLED);
-                pipeline(&mut connection, &requests)
-                    .iter()
-                    .filter(|reply| **reply != throttled)
-                    .for_each(check_reply);
+                connection.set_timeout(BURST_TIMEOUT);
+                for reply in connection.replies_to(&requests) {
+                    watchdog.reset();
+                    if reply != throttled {
+                        check_reply(&reply);
+                    }
+                }
             });
         }
     });
@@ -83,12 +92,13 @@ fn check_reply(reply: &Reply) {
     }
 }
 
-struct Client {
+struct Client<'a> {
     connection: Connection,
     requests: usize,
+    watchdog: &'a Watchdog,
 }
 
-impl Client {
+impl Client<'_> {
     /// Returns a permitted repeat count: `count_max`, or a count within a sixth of the maximum.
     fn find_limit(&mut self, repetition: &Repetition, count_max: usize) -> usize {
         let (mut permitted, mut refused) = (0, 1);
@@ -118,7 +128,9 @@ impl Client {
         end_throttling(&mut self.connection);
         let before = self.revisions(repetition);
         let requests = repetition.requests(count, &format!("{}-", self.requests));
-        match pipeline(&mut self.connection, &requests).pop().expect("there is a request") {
+        let reply = pipeline(&mut self.connection, &requests).pop().expect("there is a request");
+        self.watchdog.reset();
+        match reply {
             Reply::Array(replies) => !replies.iter().any(|reply| matches!(reply, Reply::Error(_))),
             refusal => {
                 check_reply(&refusal);

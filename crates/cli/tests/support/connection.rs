@@ -49,11 +49,16 @@ impl Connection {
 
     /// Pipelines requests and returns their replies.
     pub fn pipeline(&mut self, requests: &[Words]) -> Vec<Reply> {
+        self.replies_to(requests).collect()
+    }
+
+    /// Like [`pipeline`](Self::pipeline), but yields each reply as it arrives.
+    pub fn replies_to(&mut self, requests: &[Words]) -> impl Iterator<Item = Reply> {
         let mut bytes = BytesMut::new();
         requests.iter().for_each(|words| encode_request(words, &mut bytes));
         self.send(&bytes).expect("the server takes the requests");
         let receive = |at| self.receive().unwrap_or_else(|| panic!("request {at} has got no reply"));
-        (0..requests.len()).map(receive).collect()
+        (0..requests.len()).map(receive)
     }
 
     pub fn try_call(&mut self, args: &[impl AsRef<[u8]>]) -> Option<Reply> {
