@@ -3,8 +3,11 @@
 use std::{env, path::PathBuf, process::Command};
 
 /// Finds `pontoon` in the target directory of this program. If cargo runs this program, builds
-/// `pontoon` first.
+/// `pontoon` first. `PONTOON_CI_BINARY` overrides both with an absolute path.
 pub fn find() -> Result<PathBuf, String> {
+    if let Some(binary) = env::var_os("PONTOON_CI_BINARY") {
+        return Ok(binary.into());
+    }
     let program = env::current_exe().map_err(|error| format!("this program has no path: {error}"))?;
     // target/debug/pontoon-sim, or target/debug/deps/some_test-0123.
     let directory = program
