@@ -166,6 +166,25 @@ fn a_child_has_a_leader_without_an_election_timeout() {
     assert_eq!(pair.0[NEW].replica.topology().address_of(Slot::default()), Some("n1:7001"));
 }
 
+/// The parent would send clients to a server that won't lead, and node-redis fails its pending
+/// requests when it learns of another master.
+#[test]
+fn a_child_never_gossips_its_parents_leader() {
+    let mut pair = Pair::cut();
+    pair.0[PARENT].misses_gossip = false;
+    let stopped = pair.0[NEW].replica.gossip();
+    assert_eq!(stopped.leader, Some(NodeId(1)));
+    pair.0[PARENT].replica.step(Input::Gossip(stopped));
+    for at in [PARENT, NEW].repeat(12) {
+        pair.0[at].replica.outputs().into_iter().for_each(|output| pair.perform(at, output));
+        // A request for gossip can arrive in the same batch as the child's first entry is applied.
+        if pair.0[NEW].slots() == "8192-16383" {
+            return assert_eq!(pair.0[NEW].replica.gossip().leader, None);
+        }
+    }
+    panic!("the split hasn't ended");
+}
+
 #[test]
 fn empty_entries_do_not_use_up_the_write_quota_of_a_split() {
     let mut pair = Pair::splitting();

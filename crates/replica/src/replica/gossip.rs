@@ -34,7 +34,8 @@ impl Replica {
             cluster: self.members.cluster.id,
             from: self.config.node,
             shard: self.members.own_shard(self.applied),
-            leader: self.leader(),
+            // Between the two groups, raft-rs still has the parent's leader.
+            leader: self.leader().filter(|_| !self.new_server.has_left()),
             cut: self.members.cut(),
             readiness: self.readiness(),
             metadata: MetadataGossip {

@@ -421,12 +421,15 @@ impl World {
         let (before, outage) = (process.replica.status(), process.replica.outage());
         process.replica.step(Input::Clock { unix_ms, uptime_us: self.now });
         process.replica.step(Input::Listening(process.notifier.has_listeners()));
-        let mut offered = Vec::new();
+        let (mut offered, mut gossip) = (Vec::new(), Vec::new());
         for input in mem::take(&mut process.inbox) {
             if let Input::SnapshotReceived(Message { snapshot: Some(meta), .. }) = &input {
                 offered.push(meta.clone());
             }
+            let has_members = matches!(input, Input::Members(_));
             process.replica.step(input);
+            // A real server also answers gossip in the middle of a batch.
+            gossip.extend(has_members.then(|| process.replica.gossip()));
         }
         let outputs = process.replica.outputs();
         process.drop_refused(offered, &outputs);
@@ -448,6 +451,7 @@ impl World {
                 label(server)
             );
         }
+        gossip.iter().for_each(|gossip| self.check_gossip(gossip));
         self.observe_stamps(server, &status, &outputs);
         let result = self.check_iteration(server, &status, &outputs);
         self.record(result);

@@ -92,6 +92,17 @@ impl World {
         self.input(to, Input::Gossip(gossip));
     }
 
+    /// Checks that a shard names no leader before it has applied its first entry.
+    pub(super) fn check_gossip(&mut self, Gossip { shard, leader, .. }: &Gossip) {
+        if shard.index.0 > 0 && shard.index == shard.origin.cut {
+            self.counts.add("gossip between parent and child", 1);
+            if let Some(leader) = leader {
+                let details = format!("shard {} names server {leader}", shard.id);
+                self.record(Err(Violation::new("a child doesn't inherit a leader", details)));
+            }
+        }
+    }
+
     /// Runs `pontoon meet`, but only if nothing else can help: two sets of shards have moved all
     /// their servers before either had stored a new address of the other.
     pub(super) fn meet_if_lost(&mut self) {
