@@ -390,9 +390,13 @@ fn delayed_errors_do_not_make_an_impatient_proxy_fail_over() {
             run.add(None, SAME_USER, &[Cost::Excessive], 0);
         }
         run.run_for(5 * SECOND + 12 * run.budget());
-        let before = run.world.counts().get("failovers of the proxy");
+        // The proxy prefers the leader. Under load, it may take a while to see that it's equally near.
+        let failovers = |world: &mut World| {
+            world.counts().get("failovers of the proxy") - world.failovers_of_proxy("follower")
+        };
+        let before = failovers(&mut run.world);
         assert!(run.measure(20 * SECOND) < 20);
-        assert_eq!(run.world.counts().get("failovers of the proxy"), before);
+        assert_eq!(failovers(&mut run.world), before);
     }
 }
 
