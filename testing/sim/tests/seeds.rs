@@ -76,6 +76,7 @@ fn some_seeds_pass_with_splits() {
         "splits of a child",
         "splits aborted after the cut",
         "faults aimed at splits",
+        "gossip between parent and child",
         "redirects",
         "keys evicted after a split",
         "changes that several shards have confirmed",
