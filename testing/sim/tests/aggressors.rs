@@ -390,7 +390,7 @@ fn delayed_errors_do_not_make_an_impatient_proxy_fail_over() {
             run.add(None, SAME_USER, &[Cost::Excessive], 0);
         }
         run.run_for(5 * SECOND + 12 * run.budget());
-        // The proxy prefers the leader. Under load, it may take a while to see that it's equally near.
+        // The proxy prefers the leader, but load can postpone that move.
         let failovers = |world: &mut World| {
             world.counts().get("failovers of the proxy") - world.failovers_of_proxy("follower")
         };
