@@ -92,7 +92,7 @@ impl World {
         self.input(to, Input::Gossip(gossip));
     }
 
-    /// Checks that a shard names no leader before it has applied its first entry.
+    /// Checks that a server names no leader while it moves from a parent shard into the child.
     pub(super) fn check_gossip(&mut self, Gossip { shard, leader, .. }: &Gossip) {
         if shard.index.0 > 0 && shard.index == shard.origin.cut {
             self.counts.add("gossip between parent and child", 1);
