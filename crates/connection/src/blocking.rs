@@ -195,7 +195,9 @@ impl WaitForData {
             // one.
             Answer::NotExecuted(NotExecuted::Refused(_)) => return Progress::Answer(answer),
             Answer::NotExecuted(_) | Answer::Unknown(_) => None,
-            Answer::Opened(_) | Answer::Done => unreachable!("the request was a command"),
+            Answer::ReadIndex { .. } | Answer::Opened(_) | Answer::Done => {
+                unreachable!("the request was a command")
+            }
         };
         match (mem::replace(&mut self.state, State::Idle), reply) {
             (State::Counts, Some(Reply::Array(mut counts))) => {

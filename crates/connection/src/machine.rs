@@ -1,10 +1,12 @@
 //! The state machine of a connection.
 
+mod followers;
 mod host;
 mod invalidations;
 mod phase;
 mod running;
 mod submission;
+mod tasks;
 mod timers;
 
 use std::{
@@ -17,18 +19,19 @@ use pontoon_kv::{
     registry::{FOR_SUBSCRIBERS, PUBSUB},
 };
 use pontoon_replica::{Answer, NotExecuted, Outage, Request, Unknown};
-use pontoon_resp::Reply;
+use pontoon_resp::{Protocol, Reply};
 
-pub use self::{host::Host, phase::End};
 use self::{
+    followers::{Follower, Followers},
     host::{reply_protocol, wording},
     invalidations::Fetch,
     phase::{Close, Phase},
     running::Running,
     timers::Timers,
 };
+pub use self::{host::Host, phase::End};
 use crate::{
-    Action, Progress, RequestTimer,
+    Action, RequestTimer,
     notify::Portion,
     pipeline::{InFlightLimit, Pipeline},
     protocol::{Cause, Notice},
@@ -39,12 +42,14 @@ use crate::{
 ///
 /// Call [`advance`](Self::advance) after any call that changes the machine, after the client reads
 /// replies, when the waker fires, and at [`wake_at`](Self::wake_at). Whenever it returns true, you
-/// may pass in one more request. Finally, write the output and check [`end`](Self::end).
+/// may pass in one more request, provided that the machine [admits](Self::admits) it. Finally,
+/// write the output and check [`end`](Self::end).
 ///
 /// Invariants:
 ///
 /// - At most one of `unsent` and `task` is set.
 /// - The pipeline stays empty while a task is running.
+/// - Between calls, there are `followers` only while a pipelined task is running.
 pub struct ConnectionMachine<S> {
     phase: Phase,
     timers: Timers,
@@ -53,6 +58,7 @@ pub struct ConnectionMachine<S> {
     /// The next request, while it waits for earlier ones.
     unsent: Option<(Request, RequestTimer)>,
     task: Option<Box<Running<S>>>,
+    followers: Followers<S>,
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
     fetch: Option<Box<Fetch>>,
@@ -69,6 +75,7 @@ impl<S> ConnectionMachine<S> {
             limit: InFlightLimit::default(),
             unsent: None,
             task: None,
+            followers: Followers::default(),
             refusal: None,
             fetch: None,
             waker,
@@ -87,10 +94,8 @@ impl<S> ConnectionMachine<S> {
         if let Some((request, timer)) = self.unsent.take_if(|_| may_begin) {
             self.begin_request(request, timer, host, now);
         }
-        match self.task.take_if(|running| running.has_begun || may_begin) {
-            Some(running) if running.has_begun => self.resume(running, host, now),
-            Some(running) => self.begin_task(running, host, now),
-            None => {}
+        if self.task.is_some() {
+            self.advance_tasks(may_begin, host, now);
         }
         self.deliver_invalidations(host);
         self.pipeline.encode(host.output());
@@ -100,8 +105,9 @@ impl<S> ConnectionMachine<S> {
         self.timers.advance_moving(self.phase.is_closing(), host, now);
         self.phase.finish(self.is_busy(), self.is_blocked(), host);
         // New requests wait for pending messages, which could otherwise starve.
-        let is_ready =
-            self.is_idle() && self.may_begin(host) && !(self.awaits_answer() && host.has_messages());
+        let is_ready = (self.is_idle() || self.takes_follower(host))
+            && self.may_begin(host)
+            && !(self.awaits_answer() && host.has_messages());
         if self.timers.advance_stall(!is_ready && !self.is_waiting(), host, now) {
             host.on_disconnect("the client hasn't read any replies for a minute");
             self.phase = Phase::Cut;
@@ -111,7 +117,8 @@ impl<S> ConnectionMachine<S> {
 
     /// Accepts the client's next request. Call this only after `advance` has returned true.
     pub fn on_request(&mut self, action: Action<S>, timer: RequestTimer, host: &mut impl Host) {
-        assert!(self.is_idle(), "a request came before the machine was ready");
+        let may_follow = self.is_pipelining() && Follower::can_be(&action);
+        assert!(self.is_idle() || may_follow, "a request came before the machine was ready");
         self.cancel_fetch(host);
         self.phase.end_last_request();
         // A library that is resubscribing after a reconnect has no caller to report an error to.
@@ -130,6 +137,9 @@ impl<S> ConnectionMachine<S> {
                 self.reply(Reply::Status("QUEUED".into()), host);
             }
             Action::Request(request) => self.unsent = Some((host.tracking().0.route(request), timer)),
+            Action::Task(task) if may_follow => {
+                self.followers.push(Follower::Task(Box::new(Running::new(task, timer))));
+            }
             Action::Task(task) => self.task = Some(Box::new(Running::new(task, timer))),
         }
     }
@@ -142,7 +152,7 @@ impl<S> ConnectionMachine<S> {
         }
         // As in Redis, subscription confirmations ignore `CLIENT REPLY`.
         let protocol = reply_protocol(host).or(matches!(reply, Reply::Push(_)).then(|| host.protocol()));
-        self.pipeline.complete(reply, protocol);
+        self.complete(reply, protocol);
     }
 
     /// Like [`reply`](Self::reply), for an error caused by this server's limits, permissions or
@@ -152,7 +162,8 @@ impl<S> ConnectionMachine<S> {
             Reply::Error(text) if host.is_proxied() => {
                 self.phase.end_last_request();
                 host.on_error(&text);
-                self.pipeline.notify([Notice::Refused(Cause::Rejected, text.into_owned().into())]);
+                let notice = Notice::Refused(Cause::Rejected, text.into_owned().into());
+                self.complete(notice.into(), Some(Protocol::Resp3));
             }
             error => self.reply(error, host),
         }
@@ -165,8 +176,9 @@ impl<S> ConnectionMachine<S> {
         let (outcome, error) = reply::outcome(&answer, wording(host));
         let is_executed = outcome == Outcome::Done;
         if !self.pipeline.contains(number) {
-            if let Some(running) = &mut self.task
-                && let Some(submitted) = running.on_answer(number, answer)
+            let mut tasks = self.task.iter_mut().chain(self.followers.tasks_mut());
+            if let Some(running) = tasks.find(|running| running.awaits(number))
+                && let Some(submitted) = running.on_answer(answer)
                 && is_executed
             {
                 host.on_executed(submitted);
@@ -278,7 +290,7 @@ impl<S> ConnectionMachine<S> {
     /// reply, and then call [`end_refusal`](Self::end_refusal). Otherwise those requests could time
     /// out one by one, or a write among them could run twice when the client retries the pipeline.
     pub fn refuses_pipeline(&self) -> bool {
-        self.refusal.is_some() && !self.phase.is_ending()
+        self.refusal.is_some() && !self.phase.is_ending() && !self.is_pipelining()
     }
 
     /// Accepts requests again, unless the client was sent away.
@@ -342,7 +354,8 @@ impl<S> ConnectionMachine<S> {
     pub fn bytes(&self) -> usize {
         let unsent =
             self.unsent.as_ref().and_then(|(request, _)| request.command()).map_or(0, Command::bytes);
-        self.pipeline.bytes() + unsent as usize + self.task.as_ref().map_or(0, |running| running.task.bytes)
+        let task = self.task.as_ref().map_or(0, |running| running.task.bytes);
+        self.pipeline.bytes() + unsent as usize + task + self.followers.bytes()
     }
 
     /// Returns the portion of [`bytes`](Self::bytes) used by replies.
@@ -358,7 +371,9 @@ impl<S> ConnectionMachine<S> {
 
     /// Whether the core has a request whose reply must come before the messages that it publishes.
     fn awaits_answer(&self) -> bool {
-        let is_awaiting = |running: &Running<S>| running.awaited.is_some() && !running.task.is_blocking;
+        let is_awaiting = |running: &Running<S>| {
+            running.awaited.is_some() && !running.task.is_blocking && !running.task.is_pipelined()
+        };
         !self.pipeline.is_empty() || self.running().is_some_and(is_awaiting)
     }
 
@@ -394,54 +409,11 @@ impl<S> ConnectionMachine<S> {
         self.task.as_deref().filter(|running| running.has_begun)
     }
 
-    fn begin_task(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {
-        if let Some(refusal) = self.refusal() {
-            return self.refuse(refusal, &running.timer, host);
-        }
-        if !self.pipeline.is_empty() {
-            self.task = Some(running);
-            return;
-        }
-        running.begin(now);
-        self.resume(running, host, now);
-    }
-
-    fn resume(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {
-        let is_closing =
-            self.phase.is_ending() || (self.phase.outage().is_some() && running.task.is_blocking);
-        let time = running.timer.time(now);
-        match running.resume(host.state(), is_closing, &self.waker, now) {
-            Progress::Submit(request) => {
-                let number = self.pipeline.skip();
-                self.begin_fetch(number, running.timer.command, &request, host);
-                running.submit(number, request, host, now);
-                // The task may also wait for a time.
-                self.resume(running, host, now);
-            }
-            Progress::Wait(until) => {
-                running.wake_at = until;
-                self.task = Some(running);
-            }
-            Progress::Replies(replies) if running.task.is_blocking => {
-                self.end_request(&running.timer, None, replies, host);
-            }
-            Progress::Replies(replies) => self.end_request(&running.timer, time, replies, host),
-            Progress::Notices(notices) => self.pipeline.notify(notices),
-            Progress::Answer(answer) => {
-                self.refuse_after(&answer);
-                let (outcome, _) = reply::outcome(&answer, wording(host));
-                host.on_end(&running.timer, time, outcome);
-                match reply::notice(&answer, wording(host)) {
-                    Some(notice) if host.is_proxied() => self.pipeline.notify([notice]),
-                    _ => self.reply(reply::answer(answer, wording(host)), host),
-                }
-            }
-            Progress::Disconnect(reason) => {
-                if !is_closing {
-                    host.on_disconnect(reason);
-                }
-                self.close();
-            }
+    /// Adds a request together with its reply, which follows those of all earlier requests.
+    fn complete(&mut self, reply: Reply, protocol: Option<Protocol>) {
+        match self.is_pipelining() {
+            true => self.followers.push(Follower::Reply(reply, protocol)),
+            false => self.pipeline.complete(reply, protocol),
         }
     }
 

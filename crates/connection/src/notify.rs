@@ -21,7 +21,7 @@ pub use pontoon_kv::Topic;
 pub(crate) use self::{
     blocked_clients::BlockedClient,
     invalidations::Invalidation,
-    subscribers::Delivery,
+    subscribers::{Delivery, Direction, Readiness},
     trackers::{Fingerprint, Id as TrackerId, Interest},
 };
 pub use self::{

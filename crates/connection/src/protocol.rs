@@ -241,14 +241,10 @@ impl From<Greeting> for Reply {
 impl Envelope {
     /// Strips the envelope from a request and returns it. The envelope is empty if there was none.
     pub fn open(words: &mut Vec<Bytes>) -> Envelope {
-        let mut envelope = Envelope::default();
-        if let [proxy, again, ms, _, ..] = &words[..]
-            && proxy == PROXY
-            && again == "AGAIN"
-            && let Some(ms) = number(ms)
-        {
-            envelope.age = Some(Duration::from_millis(ms));
-            words.drain(..3);
+        let (age, rest) = Envelope::strip_age(words);
+        let mut envelope = Envelope { age, ..Envelope::default() };
+        if age.is_some() {
+            words.drain(..words.len() - rest.len());
         }
         if let [proxy, name, _, ..] = &words[..]
             && (name == "RANGE" || name == "LOCAL")
@@ -267,6 +263,19 @@ impl Envelope {
             words.drain(..5);
         }
         envelope
+    }
+
+    /// Splits a request into its [age](Self::age) and the remaining words.
+    #[inline]
+    pub(crate) fn strip_age(words: &[Bytes]) -> (Option<Duration>, &[Bytes]) {
+        if let [proxy, again, ms, _, ..] = words
+            && proxy == PROXY
+            && again == "AGAIN"
+            && let Some(ms) = number(ms)
+        {
+            return (Some(Duration::from_millis(ms)), &words[3..]);
+        }
+        (None, words)
     }
 
     /// Appends a request in this envelope to `out`.

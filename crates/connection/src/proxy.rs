@@ -91,15 +91,17 @@ impl Proxied {
         };
         match action {
             Action::Request(request) => Action::Request(first(request)),
-            Action::Task(Task { request, mut resume, bytes, is_blocking }) => {
-                let task = Task::new(move |state, wakeup| match resume(state, wakeup) {
+            Action::Task(mut task) => {
+                let mut resume = task.resume;
+                task.resume = Box::new(move |state, wakeup| match resume(state, wakeup) {
                     Progress::Submit(Request::Take(command)) => Progress::Submit(Request::WithId(
                         WriteId { kind: WriteKind::Attempt { after }, ..write_id }.into(),
                         command,
                     )),
                     progress => progress,
                 });
-                Action::Task(Task { request: request.map(first), bytes, is_blocking, ..task })
+                task.request = task.request.map(first);
+                Action::Task(task)
             }
             action => action,
         }
@@ -162,7 +164,8 @@ impl Proxied {
     }
 
     /// Builds the connection's [`Notice::State`]. `requests` must restore the state that only the
-    /// driver knows about. For a subscriber, call this from a task, after [`Proxied::messages`].
+    /// driver knows about. For a subscriber, call this [in turn](Task::in_turn), after
+    /// [`Proxied::messages`].
     pub fn state(
         &mut self,
         mut requests: Vec<Vec<Bytes>>,

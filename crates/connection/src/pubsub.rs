@@ -1,19 +1,23 @@
 //! The subscribe and unsubscribe commands, and the encoding of pub/sub messages.
 //!
-//! The server [reports](crate::notify::Reporter) a change before confirming it, so that any later
-//! `PUBLISH` returns the correct subscriber count.
+//! A change takes effect when it arrives, because many libraries don't wait for its confirmation.
+//! The server [reports](crate::notify::Reporter) the change before confirming it, so that any later
+//! `PUBLISH` returns the correct subscriber count. Changes are pipelined, and share their reports.
 
-use std::{mem, sync::Arc, task::Waker};
+use std::{sync::Arc, task::Waker};
 
 use bytes::Bytes;
-use pontoon_kv::{Audience, Command};
+use pontoon_kv::{
+    Audience, Command,
+    registry::{PING, RequestPolicy, ResponsePolicy},
+};
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Protocol, Reply, Sink, cluster::Slot};
 
 use crate::{
     Action, Progress, REQUEST_TIMEOUT_DEFAULT, Task, copies,
-    notify::{Delivery, Portion, Subscription, Topic},
-    protocol::Position,
+    notify::{Delivery, Direction, Portion, Readiness, Subscription, Topic},
+    protocol::{Control, Envelope, Position},
     reply,
 };
 
@@ -25,73 +29,135 @@ const NAME_BYTES_MAX: usize = 4096;
 /// the given names, and an error reply otherwise.
 pub type Permit<S> = for<'a> fn(&'a mut S, Topic, &[Bytes]) -> Result<&'a mut Subscription, Reply>;
 
+/// Whether a request may be pipelined behind an unconfirmed change: another change, `PING`, or
+/// `PROXY STATE`. Such a request must result in an immediate reply or a pipelined task.
+pub fn may_follow_change(words: &[Bytes]) -> bool {
+    if let Some(control) = Control::parse(words) {
+        return control == Control::State;
+    }
+    let words = Envelope::strip_age(words).1;
+    let policy = RequestPolicy::of_server(&words[0], words.get(1));
+    words[0].eq_ignore_ascii_case(PING.name.as_bytes())
+        || policy.and_then(|policy| policy.response_policy()) == Some(ResponsePolicy::Subscription)
+}
+
 /// Handles `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`.
 ///
-/// The command starts with a linearizable read, which ensures that this server has applied all
-/// earlier log entries and won't deliver messages published before the subscription.
+/// This server may be lagging, so the command asks for a read index, and skips the messages up to
+/// there. They may have been acknowledged before the client subscribed.
 pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
-    subscribe_after(Command::last_slot(), topic, names, permit)
+    subscribe_in(None, topic, names, permit)
 }
 
-/// Handles `SSUBSCRIBE` from a direct client in cluster mode, where channels are subject to the
-/// same slot rules as keys.
+/// Handles `SSUBSCRIBE` from a direct client in cluster mode, which is redirected if another shard
+/// owns the slot of the first channel. The caller must check that the others have the same slot.
 pub fn subscribe_in_slot<S: 'static>(names: &[Bytes], permit: Permit<S>) -> Action<S> {
-    subscribe_after(Command::check_channels(&copies(names)), Topic::ShardChannel, names, permit)
+    subscribe_in(Some(Slot::of(&names[0])), Topic::ShardChannel, names, permit)
 }
 
-fn subscribe_after<S: 'static>(read: Command, topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
+fn subscribe_in<S: 'static>(
+    slot: Option<Slot>,
+    topic: Topic,
+    names: &[Bytes],
+    permit: Permit<S>,
+) -> Action<S> {
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         let text = format!("ERR not executed: channel names are limited to {NAME_BYTES_MAX} bytes");
         return Action::Reply(reply::error(text));
     }
-    let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
-    let names_slot = read == Command::last_slot();
-    let task = change(Some(Request::Plain(read)), permit, move |state, answer| {
-        let own = match permit(state, topic, &names) {
-            Ok(own) => own,
-            Err(error) => return vec![error],
-        };
-        let replies = add(topic, names, own);
-        if names_slot && !own.is_empty() {
-            own.last_slot = answer.and_then(Slot::new);
+    let names: Arc<[Bytes]> = copies(names).into();
+    let (own_names, mut last_slot) = (names.clone(), None);
+    let task = Task::new(move |state, wakeup| {
+        let subscription = own(state, permit);
+        match wakeup.answer {
+            Some(Answer::ReadIndex { slots, .. })
+                if let Some(slot) = slot.filter(|slot| !slots.contains(*slot)) =>
+            {
+                subscription.cancel_change();
+                return Progress::Answer(Answer::moved(slot));
+            }
+            Some(Answer::ReadIndex { index, slots }) => {
+                subscription.on_read_index(index);
+                last_slot = Some(slots.last);
+            }
+            Some(failure) => {
+                subscription.cancel_change();
+                return Progress::Answer(failure);
+            }
+            None if last_slot.is_none() => return Progress::Wait(None),
+            None => {}
         }
-        replies
+        let permitted = match subscription.poll_change(wakeup.waker, wakeup.now, wakeup.is_closing) {
+            Readiness::Wait(until) => return Progress::Wait(until),
+            Readiness::TooManyPatterns => Err(reply::error(
+                "ERR not executed: this server's clients are subscribed to too many patterns",
+            )),
+            // The permissions may have changed while this server caught up.
+            Readiness::Ready => permit(state, topic, &own_names),
+        };
+        Progress::Replies(match permitted {
+            Ok(subscription) => {
+                subscription.last_slot = last_slot;
+                confirm(Direction::Subscribe, topic, &own_names, subscription)
+            }
+            Err(error) => {
+                own(state, permit).cancel_change();
+                vec![error]
+            }
+        })
     });
-    Action::Task(task.with_bytes(bytes))
+    let task = Task { request: Some(Request::ReadIndex), ..task };
+    begin_on_arrival(task, Direction::Subscribe, topic, names, permit)
 }
 
-/// Creates a task that changes subscriptions after an optional read. `apply` gets the read's reply.
-/// The task ends with its replies once the change is reported, or else after a request timeout.
-fn change<S: 'static>(
-    read: Option<Request>,
-    permit: Permit<S>,
-    apply: impl FnOnce(&mut S, Option<i64>) -> Vec<Reply> + Send + 'static,
-) -> Task<S> {
-    let (reads, mut has_yielded) = (read.is_some(), false);
-    let (mut apply, mut replies, mut end) = (Some(apply), Vec::new(), None);
+/// Handles `UNSUBSCRIBE`, `PUNSUBSCRIBE` or `SUNSUBSCRIBE`. An empty list unsubscribes from
+/// everything of that kind.
+pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
+    let names: Arc<[Bytes]> = copies(names).into();
+    let own_names = names.clone();
     let task = Task::new(move |state, wakeup| {
-        let answer = match wakeup.answer {
-            Some(Answer::Reply(Reply::Integer(number))) => Some(number),
-            Some(failure) => return Progress::Answer(failure),
-            None if apply.is_none() || has_yielded => None,
-            None if reads => return Progress::Wait(None),
-            // The driver must first send the messages of the client's earlier requests.
-            None => {
-                has_yielded = true;
-                wakeup.waker.wake_by_ref();
-                return Progress::Wait(None);
-            }
+        let subscription = own(state, permit);
+        if let Readiness::Wait(until) = subscription.poll_change(wakeup.waker, wakeup.now, wakeup.is_closing)
+        {
+            return Progress::Wait(until);
+        }
+        let names = match &own_names[..] {
+            [] => subscription.names(topic).cloned().collect(),
+            names => names.to_vec(),
         };
-        if let Some(apply) = apply.take() {
-            replies = apply(state, answer);
-        }
-        let end = *end.get_or_insert(wakeup.now + REQUEST_TIMEOUT_DEFAULT);
-        match own(state, permit).settle(wakeup.waker, wakeup.is_closing || end <= wakeup.now) {
-            true => Progress::Replies(mem::take(&mut replies)),
-            false => Progress::Wait(Some(end)),
-        }
+        Progress::Replies(confirm(Direction::Unsubscribe, topic, &names, subscription))
     });
-    Task { request: read, ..task }
+    begin_on_arrival(task, Direction::Unsubscribe, topic, names, permit)
+}
+
+/// Lets a change take effect on arrival. `task` must end the change when its turn has come.
+fn begin_on_arrival<S: 'static>(
+    task: Task<S>,
+    direction: Direction,
+    topic: Topic,
+    names: Arc<[Bytes]>,
+    permit: Permit<S>,
+) -> Action<S> {
+    let task = task.with_bytes(names.iter().map(Bytes::len).sum());
+    Action::Task(task.pipelined(move |state, now| {
+        own(state, permit).begin_change(direction, topic, &names, now + REQUEST_TIMEOUT_DEFAULT);
+    }))
+}
+
+/// Ends the oldest change, and returns its confirmations.
+fn confirm(
+    direction: Direction,
+    topic: Topic,
+    names: &[Bytes],
+    subscription: &mut Subscription,
+) -> Vec<Reply> {
+    let counts = subscription.confirm_change(names);
+    if names.is_empty() {
+        return vec![confirmation(direction, topic, Reply::Nil, subscription.counts())];
+    }
+    let confirm =
+        |(name, counts): (&Bytes, _)| confirmation(direction, topic, Reply::Bytes(name.clone()), counts);
+    names.iter().zip(counts).map(confirm).collect()
 }
 
 fn own<S>(state: &mut S, permit: Permit<S>) -> &mut Subscription {
@@ -119,46 +185,14 @@ pub fn renew<S: 'static>(position: Position, names: Vec<(Topic, Bytes)>, permit:
     Action::Task(task.with_bytes(bytes))
 }
 
-fn add(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Reply> {
-    const WORDS: [&str; 3] = ["subscribe", "psubscribe", "ssubscribe"];
-    let patterns = if topic == Topic::Pattern { &names[..] } else { &[] };
-    let confirmations = subscription.with_room_for(patterns, |own| {
-        let confirm = |name: &Bytes| {
-            own.add(topic, name);
-            confirmation(WORDS, Reply::Bytes(name.clone()), topic, own)
-        };
-        names.iter().map(confirm).collect()
-    });
-    let text = "ERR not executed: this server's clients are subscribed to too many patterns";
-    confirmations.unwrap_or_else(|| vec![reply::error(text)])
-}
-
-/// Handles `UNSUBSCRIBE`, `PUNSUBSCRIBE` or `SUNSUBSCRIBE`. An empty list unsubscribes from
-/// everything of that kind.
-pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
-    let (bytes, names) = (names.iter().map(Bytes::len).sum(), copies(names));
-    Action::Task(
-        change(None, permit, move |state, _| remove(topic, names, own(state, permit))).with_bytes(bytes),
-    )
-}
-
-fn remove(topic: Topic, names: Vec<Bytes>, subscription: &mut Subscription) -> Vec<Reply> {
-    const WORDS: [&str; 3] = ["unsubscribe", "punsubscribe", "sunsubscribe"];
-    let names = if names.is_empty() { subscription.names(topic).cloned().collect() } else { names };
-    if names.is_empty() {
-        return vec![confirmation(WORDS, Reply::Nil, topic, subscription)];
-    }
-    let confirm = |name| {
-        subscription.remove(topic, &name);
-        confirmation(WORDS, Reply::Bytes(name), topic, subscription)
+/// Confirms that a subscription has begun or ended, with the client's new
+/// [counts](Subscription::counts).
+fn confirmation(direction: Direction, topic: Topic, name: Reply, counts: [usize; 3]) -> Reply {
+    let words = match direction {
+        Direction::Subscribe => ["subscribe", "psubscribe", "ssubscribe"],
+        Direction::Unsubscribe => ["unsubscribe", "punsubscribe", "sunsubscribe"],
     };
-    names.into_iter().map(confirm).collect()
-}
-
-/// Confirms that a subscription has begun or ended, with the client's new number of subscriptions.
-/// `words` has the first word for each kind of topic.
-fn confirmation(words: [&'static str; 3], name: Reply, topic: Topic, subscription: &Subscription) -> Reply {
-    let [channels, patterns, shard_channels] = subscription.counts();
+    let [channels, patterns, shard_channels] = counts;
     let count = if topic == Topic::ShardChannel { shard_channels } else { channels + patterns } as i64;
     Reply::Push(vec![Reply::Bytes(words[topic as usize].into()), name, Reply::Integer(count)])
 }
@@ -179,10 +213,11 @@ pub fn encode_messages(
     let lost = subscription.take_lost_channels(waker);
     let portion = if lost.is_empty() { portion } else { Portion::All };
     encode_deliveries(&subscription.take(waker, portion)?, protocol, output);
-    if !lost.is_empty() {
-        for confirmation in remove(Topic::ShardChannel, lost, subscription) {
-            pontoon_resp::encode(&confirmation, protocol, output);
-        }
+    for name in lost {
+        subscription.remove(Topic::ShardChannel, &name);
+        let counts = subscription.counts();
+        let push = confirmation(Direction::Unsubscribe, Topic::ShardChannel, Reply::Bytes(name), counts);
+        pontoon_resp::encode(&push, protocol, output);
     }
     Ok(())
 }

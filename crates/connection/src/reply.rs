@@ -43,7 +43,7 @@ pub(crate) fn answer(answer: Answer, wording: impl Wording) -> Reply {
         Answer::Reply(reply) => reply,
         // Sent as text, because JavaScript and others would round an integer of 63 bits.
         Answer::Opened(session) => Reply::Bytes(session.to_string().into()),
-        Answer::Done => Reply::Ok,
+        Answer::ReadIndex { .. } | Answer::Done => Reply::Ok,
         Answer::NotExecuted(reason) => wording(&reason),
         Answer::Unknown(reason) => Reply::Error(Cow::Borrowed(unknown(reason))),
     }
@@ -61,7 +61,7 @@ pub fn forwarded(result: Answer) -> Option<Reply> {
 /// Returns the notice that a proxy receives instead of an error, or `None` if the answer is final.
 pub(crate) fn notice(answer: &Answer, wording: impl Wording) -> Option<Notice> {
     let reason = match answer {
-        Answer::Reply(_) | Answer::Opened(_) | Answer::Done => return None,
+        Answer::Reply(_) | Answer::ReadIndex { .. } | Answer::Opened(_) | Answer::Done => return None,
         Answer::Unknown(reason) => return Some(Notice::Unknown(unknown(*reason).into())),
         Answer::NotExecuted(reason) => reason,
     };
@@ -268,7 +268,9 @@ fn unknown(reason: Unknown) -> &'static str {
 pub(crate) fn outcome(answer: &Answer, wording: impl Wording) -> (Outcome, Option<Cow<'static, str>>) {
     match answer {
         Answer::Reply(Reply::Error(error)) => (Outcome::Failed, Some(error.clone())),
-        Answer::Reply(_) | Answer::Opened(_) | Answer::Done => (Outcome::Done, None),
+        Answer::Reply(_) | Answer::ReadIndex { .. } | Answer::Opened(_) | Answer::Done => {
+            (Outcome::Done, None)
+        }
         Answer::NotExecuted(_) | Answer::Unknown(_) => {
             let Reply::Error(text) = self::answer(answer.clone(), wording) else {
                 return (Outcome::Failed, None);

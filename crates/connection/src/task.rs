@@ -31,7 +31,7 @@ pub enum Action<S> {
 ///
 /// A task runs alone: it starts once all earlier requests have been answered, and later requests
 /// wait for it to finish. It therefore needs no ordering rules and is free to change the
-/// connection's state.
+/// connection's state. The exception is a run of [pipelined](Task::pipelined) tasks.
 pub struct Task<S> {
     /// The request that the task begins with.
     pub(crate) request: Option<Request>,
@@ -39,7 +39,11 @@ pub struct Task<S> {
     /// Memory that the task holds.
     pub(crate) bytes: usize,
     pub(crate) is_blocking: bool,
+    /// The immediate effect of a [pipelined](Task::pipelined) task.
+    pub(crate) on_arrival: Option<Box<OnArrival<S>>>,
 }
+
+type OnArrival<S> = dyn FnMut(&mut S, Instant) + Send;
 
 type Resume<S> = dyn FnMut(&mut S, Wakeup<'_>) -> Progress + Send;
 
@@ -115,7 +119,7 @@ impl<S> Action<S> {
 impl<S> Task<S> {
     /// Creates a task that calls `resume` on every wakeup until it returns a final [`Progress`].
     pub fn new(resume: impl FnMut(&mut S, Wakeup<'_>) -> Progress + Send + 'static) -> Task<S> {
-        Task { request: None, resume: Box::new(resume), bytes: 0, is_blocking: false }
+        Task { request: None, resume: Box::new(resume), bytes: 0, is_blocking: false, on_arrival: None }
     }
 
     /// Creates a task that submits `request` and calls `finish` once with the answer.
@@ -157,8 +161,25 @@ impl<S> Task<S> {
         })
     }
 
+    /// Creates a task that has no effect, and only waits for its turn behind the pipelined tasks,
+    /// because its result depends on them. `finish` must return a final [`Progress`].
+    pub fn in_turn(finish: impl FnMut(&mut S, Wakeup<'_>) -> Progress + Send + 'static) -> Task<S> {
+        Task::new(finish).pipelined(|_, _| {})
+    }
+
+    /// Lets the task begin while other pipelined tasks are running: `on_arrival` is called once,
+    /// and the task's first request is submitted immediately. The task is resumed only after the
+    /// earlier ones have ended, and must not submit a further request.
+    pub(crate) fn pipelined(self, on_arrival: impl FnMut(&mut S, Instant) + Send + 'static) -> Task<S> {
+        Task { on_arrival: Some(Box::new(on_arrival)), ..self }
+    }
+
+    pub(crate) fn is_pipelined(&self) -> bool {
+        self.on_arrival.is_some()
+    }
+
     /// Adds `bytes` to the memory attributed to the task.
-    pub(crate) fn with_bytes(self, bytes: usize) -> Task<S> {
+    pub fn with_bytes(self, bytes: usize) -> Task<S> {
         Task { bytes: self.bytes + bytes, ..self }
     }
 

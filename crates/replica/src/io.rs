@@ -7,6 +7,7 @@ use pontoon_kv::{
     Outcome, Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, Waste, WriteId, WriteKind,
     registry::CHANGES_METADATA,
 };
+use pontoon_resp::cluster::SlotRange;
 
 use crate::{
     Gossip, Overload,
@@ -44,6 +45,8 @@ pub enum Request {
     /// Like [`Request::LocalRead`], but also observes every write that was acknowledged more than a
     /// second ago. A member without such a recent read index asks for one, as for any other read.
     RecentRead(Command),
+    /// Waits like a linearizable read, but executes nothing. The answer is [`Answer::ReadIndex`].
+    ReadIndex,
     /// A read that [may overtake](Read::may_overtake) others.
     UnorderedRead {
         /// The read-only command to execute.
@@ -100,7 +103,7 @@ impl Request {
         matches!(self, Request::WithId(write_id, _) if write_id.kind == WriteKind::Unordered)
     }
 
-    /// Returns the request's command, or `None` for session and cluster management requests.
+    /// Returns the request's command, or `None` if it has none.
     #[inline]
     pub fn command(&self) -> Option<&Command> {
         match self {
@@ -402,6 +405,13 @@ impl Persist {
 pub enum Answer {
     /// The command was executed exactly once, with this reply.
     Reply(Reply),
+    /// This member has applied the log up to the read index of a [`Request::ReadIndex`].
+    ReadIndex {
+        /// Every write that was acknowledged before the request is at or below this index.
+        index: Index,
+        /// The slots that the shard owns now.
+        slots: SlotRange,
+    },
     /// A session was opened with this id.
     Opened(SessionId),
     /// The session was kept alive or closed, or the change was made.

@@ -211,6 +211,9 @@ impl Replica {
         self.notify_commits();
         self.trim_log();
         self.collect_storage_requests();
+        for (ticket, index) in self.read_index.reads.take_index_only(self.applied) {
+            self.answers.push((ticket, Answer::ReadIndex { index, slots: self.members.slots }));
+        }
         let reads = self.read_index.reads.take_ready(self.applied);
         if !reads.is_empty() {
             self.outputs.push(Output::Read(reads));

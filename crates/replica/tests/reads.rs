@@ -13,6 +13,14 @@ fn a_leader_reads_after_a_majority_has_confirmed_it() {
 }
 
 #[test]
+fn a_request_for_the_read_index_waits_like_a_read() {
+    let mut leader = Script::leader(3);
+    assert_eq!(leader.request(1, Request::ReadIndex), ["n2 < confirm a", "n3 < confirm a"]);
+    let committed = leader.replica.status().commit;
+    assert_eq!(leader.confirm(2, 'a'), [format!("1: read index {}", committed.0)]);
+}
+
+#[test]
 fn a_follower_asks_for_a_read_index_in_its_term() {
     let mut follower = Script::follower();
     assert_eq!(follower.client(1, "GET k"), ["n2 < read index for a in term 5?"]);

@@ -2,8 +2,6 @@
 
 use std::num::NonZero;
 
-use pontoon_replica::Answer;
-use pontoon_resp::Reply;
 use pontoon_server::core::{Inbox, reactor::Network};
 
 use crate::client_support::{Server, frame, patient_settings};
@@ -40,8 +38,6 @@ async fn simultaneous_subscribers_stay_within_the_pattern_limit() {
         let words = Vec::from_iter(["PSUBSCRIBE".to_string()].into_iter().chain(patterns));
         clients.push(server.send(frame(&words)).await);
     }
-    let reads = server.next_requests(3).await;
-    server.core.answer(reads.iter().map(|(ticket, _)| (*ticket, Answer::Reply(Reply::Integer(0)))).collect());
     server.run_machine();
     let mut refused = 0;
     for client in &mut clients {

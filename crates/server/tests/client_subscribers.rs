@@ -3,7 +3,7 @@
 use pontoon_kv::Reply;
 use pontoon_replica::{Answer, Request, Unknown};
 
-use crate::client_support::{Client, Server};
+use crate::client_support::{Client, Server, read_index};
 
 async fn subscriber(server: &Server, protocol: u8) -> Client {
     server.run_machine();
@@ -45,12 +45,17 @@ async fn syntax_errors_take_precedence_over_subscriber_mode_errors() {
 async fn counts_that_the_state_may_lack_are_reported_again() {
     let server = Server::start().await;
     let mut client = server.send("SUBSCRIBE c\r\n").await;
-    server.answer_next(Reply::Integer(0)).await;
+    let mut requests = server.next_requests(2).await;
+    let (read, _) = requests.extract_if(.., |(_, it)| *it == Request::ReadIndex).next().expect("a read");
+    server.core.answer(vec![(read, read_index(0))]);
     let number = |number| Answer::Reply(Reply::Integer(number));
     let (first, renewal) = (&["1", "0", "c", "1"][..], &["0"][..]);
     let unknown = Answer::Unknown(Unknown::TimedOut);
     for (args, answer) in [(first, unknown), (first, number(1)), (renewal, number(0)), (first, number(1))] {
-        let (ticket, Request::Plain(report)) = server.next().await.remove(0) else { panic!("no report") };
+        if requests.is_empty() {
+            requests = server.next().await;
+        }
+        let (ticket, Request::Plain(report)) = requests.remove(0) else { panic!("no report") };
         assert_eq!(report.args()[2..], *args);
         server.core.answer(vec![(ticket, answer)]);
     }

@@ -14,6 +14,7 @@ mod client_proxy;
 mod client_races;
 mod client_statistics;
 mod client_subscribers;
+mod client_subscription_changes;
 mod client_support;
 mod client_tls;
 mod client_tracking;

@@ -59,7 +59,8 @@ impl<S> ConnectionMachine<S> {
     pub(super) fn deliver_invalidations(&mut self, host: &mut impl Host) {
         // A task's request isn't in the pipeline. But an attempt to take data has no deadline.
         let awaits = match self.running() {
-            Some(running) => running.awaited.is_some(),
+            // Whether a RESP2 client gets invalidations depends on the pending subscription change.
+            Some(running) => running.awaited.is_some() || running.task.is_pipelined(),
             None => self.fetch.is_some() && self.pipeline.is_waiting(),
         };
         let must_wait = awaits && !(self.phase.is_ending() && self.is_blocked());

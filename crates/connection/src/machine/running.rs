@@ -34,8 +34,11 @@ impl<S> Running<S> {
         }
     }
 
-    pub(super) fn begin(&mut self, now: Instant) {
+    pub(super) fn begin(&mut self, state: &mut S, now: Instant) {
         self.has_begun = true;
+        if let Some(on_arrival) = &mut self.task.on_arrival {
+            on_arrival(state, now);
+        }
         match self.task.is_blocking {
             true => self.task.bytes += self.timer.words.iter().map(|word| word.len()).sum::<usize>(),
             false => self.timer.start(now),
@@ -68,12 +71,16 @@ impl<S> Running<S> {
         host.submit(number, request);
     }
 
-    /// Stores the answer and returns when its request was submitted. Returns `None` if the answer
-    /// belongs to an earlier task that has already finished.
-    pub(super) fn on_answer(&mut self, number: u32, answer: Answer) -> Option<Instant> {
-        let (_, submitted) = self.awaited.take_if(|(awaited, _)| *awaited == number)?;
+    /// Whether the request with this number is the task's, rather than that of an earlier task that
+    /// has already finished.
+    pub(super) fn awaits(&self, number: u32) -> bool {
+        self.awaited.is_some_and(|(awaited, _)| awaited == number)
+    }
+
+    /// Stores the answer to the awaited request, and returns when that request was submitted.
+    pub(super) fn on_answer(&mut self, answer: Answer) -> Option<Instant> {
         self.answer = Some(answer);
-        Some(submitted)
+        self.awaited.take().map(|(_, submitted)| submitted)
     }
 
     /// Number of the unanswered request, if the task is a blocking one.

@@ -26,6 +26,8 @@ pub(super) struct Backlog {
     origin: Option<Position>,
     /// All messages up to this position are delivered.
     pub(super) end: Position,
+    /// The position after the latest split that took slots from this shard.
+    pub(super) slots_lost_at: Position,
 }
 
 #[derive(Debug, Default)]
@@ -56,6 +58,11 @@ impl Backlog {
     pub(super) fn on_split_off(&mut self, index: Index) {
         let origin = *self.origin.insert(Position::start_of(index));
         self.start.get_or_insert(origin);
+    }
+
+    /// Records that one of the entries so far has given slots to another shard.
+    pub(super) fn on_slots_lost(&mut self) {
+        self.slots_lost_at = self.end;
     }
 
     /// Records that a snapshot has replaced entries, with their messages.

@@ -30,9 +30,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 type Names = BTreeSet<(Topic, Bytes)>;
 
-/// The changes of a server's subscriptions, numbered from 1.
+/// A server's subscriber counts and their changes, which are numbered from 1.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
+    /// The nonzero counts.
+    pub(super) counts: BTreeMap<(Topic, Bytes), usize>,
     /// Names whose changes the reporter hasn't taken.
     names: Names,
     last: u64,
@@ -64,10 +66,14 @@ pub struct Reporter {
 }
 
 impl Changes {
-    /// Records a change, and returns its number.
-    pub(super) fn add(&mut self, topic: Topic, name: &Bytes) -> u64 {
-        // The name may be a slice of a client's input.
-        self.names.insert((topic, Bytes::copy_from_slice(name)));
+    /// Records that a subscription has begun or ended, and returns the number of that change.
+    pub(super) fn add(&mut self, name: &(Topic, Bytes), has_begun: bool) -> u64 {
+        let count = self.counts.entry(name.clone()).or_default();
+        *count = if has_begun { *count + 1 } else { *count - 1 };
+        if *count == 0 {
+            self.counts.remove(name);
+        }
+        self.names.insert(name.clone());
         self.reporter.take().into_iter().for_each(Waker::wake);
         self.last += 1;
         self.last

@@ -4,10 +4,12 @@
 //! subscribers when it applies the entry. All subscribers in a shard therefore see that shard's
 //! messages in the same order. Messages from other shards arrive through a `feed`.
 
+mod changes;
 mod feed;
 mod lost_slots;
 mod mailbox;
 mod pacing;
+mod subscription;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,26 +17,24 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
-    task::Waker,
 };
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use pontoon_kv::{
-    Audience, Index, Message, Topic,
-    glob::matches_within,
-    mutants::{Mutant, planted},
-};
-use pontoon_resp::cluster::{Slot, SlotRange};
+use pontoon_kv::{Audience, Index, Message, Topic, glob::matches_within};
+use pontoon_resp::cluster::SlotRange;
 
 use self::mailbox::Mailbox;
-pub(crate) use self::mailbox::{Delivery, Ledger, TOO_SLOW};
+pub(crate) use self::{
+    changes::{Direction, Readiness},
+    mailbox::{Delivery, Ledger, TOO_SLOW},
+};
 pub use self::{
     feed::{Cursors, Feed},
     pacing::Portion,
+    subscription::Subscription,
 };
 use super::{SWITCH_MASTER, backlog::Backlog, reporter::Changes};
-use crate::protocol::Position;
 
 /// Limit on a subscriber's unread messages, in bytes. A subscriber that exceeds it is disconnected.
 pub(crate) const MAILBOX_BYTES_MAX: usize = 32 << 20;
@@ -87,26 +87,12 @@ pub struct Subscribers {
     share_bytes: AtomicUsize,
 }
 
-/// Mailboxes of the subscribers to each channel and pattern.
-type Mailboxes = BTreeMap<(Topic, Bytes), Vec<Arc<Mailbox>>>;
+/// A channel or a pattern. It must own its bytes, because a slice would keep a client's whole input
+/// buffer in memory.
+type Name = (Topic, Bytes);
 
-/// One client's subscriptions, which end when this value is dropped.
-#[derive(Debug)]
-pub struct Subscription {
-    subscribers: Arc<Subscribers>,
-    mailbox: Arc<Mailbox>,
-    names: BTreeSet<(Topic, Bytes)>,
-    counts: [usize; 3],
-    bytes: usize,
-    /// Names added or removed since [`Subscription::take_changes`]. `None` before its first call.
-    changed: Option<BTreeSet<(Topic, Bytes)>>,
-    /// Number of the client's latest change among the [`Changes`] of all clients.
-    last_change: u64,
-    /// Whether the client waits for the confirmation of a change.
-    is_settling: bool,
-    /// The shard's last slot when the latest subscription began, until a proxy has learned it.
-    pub(crate) last_slot: Option<Slot>,
-}
+/// The mailboxes that receive the messages of each channel and pattern.
+type Mailboxes = BTreeMap<Name, Vec<Arc<Mailbox>>>;
 
 impl Subscribers {
     /// Delivers messages from the log to their subscribers' mailboxes.
@@ -151,28 +137,40 @@ impl Subscribers {
 
     /// Returns the number of local subscribers to a channel or pattern.
     pub fn count(&self, topic: Topic, name: &Bytes) -> usize {
-        self.mailboxes.read().get(&(topic, name.clone())).map_or(0, Vec::len)
+        self.changes.lock().counts.get(&(topic, name.clone())).copied().unwrap_or(0)
     }
 
     /// Returns the number of channels or patterns of this kind that have local subscribers.
     pub fn count_names(&self, topic: Topic) -> usize {
-        let mailboxes = self.mailboxes.read();
-        mailboxes.range((topic, Bytes::new())..).take_while(|((own, _), _)| *own == topic).count()
+        let changes = self.changes.lock();
+        changes.counts.range((topic, Bytes::new())..).take_while(|((own, _), _)| *own == topic).count()
     }
 
     /// All channels and patterns with subscribers.
     pub(super) fn names(&self) -> BTreeSet<(Topic, Bytes)> {
-        self.mailboxes.read().keys().cloned().collect()
+        self.changes.lock().counts.keys().cloned().collect()
     }
 
-    /// Records that a subscription has begun or ended. Returns the number of that change.
-    fn on_changed(
-        &self,
-        mailboxes: &Mailboxes,
-        mailbox: &Mailbox,
-        (topic, name): &(Topic, Bytes),
-        has_begun: bool,
-    ) -> u64 {
+    /// Starts delivering a name's messages to a mailbox.
+    fn register(&self, name: &Name, mailbox: &Arc<Mailbox>) {
+        let mut mailboxes = self.mailboxes.write();
+        mailboxes.entry(name.clone()).or_default().push(mailbox.clone());
+        self.on_changed(&mailboxes, mailbox, name, true);
+        // A split may have ended since the read that has checked the slot.
+        self.check_slot(name, mailbox);
+    }
+
+    fn unregister(&self, name: &Name, mailbox: &Arc<Mailbox>) {
+        let mut mailboxes = self.mailboxes.write();
+        let subscribers = mailboxes.get_mut(name).expect("a subscription is registered");
+        subscribers.retain(|other| !Arc::ptr_eq(other, mailbox));
+        if subscribers.is_empty() {
+            mailboxes.remove(name);
+        }
+        self.on_changed(&mailboxes, mailbox, name, false);
+    }
+
+    fn on_changed(&self, mailboxes: &Mailboxes, mailbox: &Mailbox, (topic, name): &Name, has_begun: bool) {
         self.exist.store(!mailboxes.is_empty(), Ordering::Relaxed);
         let change = if has_begun { AtomicUsize::fetch_add } else { AtomicUsize::fetch_sub };
         if may_get_key_events(*topic, name) {
@@ -181,7 +179,6 @@ impl Subscribers {
         if mailbox.is_for_all_shards && crosses_shards(*topic, name) {
             change(&self.of_other_shards, 1, Ordering::Relaxed);
         }
-        self.changes.lock().add(*topic, name)
     }
 }
 
@@ -258,198 +255,6 @@ fn matching<'a>(mailboxes: &'a Mailboxes, channel: &[u8]) -> Vec<(&'a Bytes, &'a
         }
     }
     found
-}
-
-impl Subscription {
-    /// Creates an empty set of subscriptions that receives only this shard's messages.
-    pub fn new(subscribers: Arc<Subscribers>) -> Subscription {
-        subscribers.clients.fetch_add(1, Ordering::Relaxed);
-        Subscription {
-            subscribers,
-            mailbox: Arc::default(),
-            names: BTreeSet::new(),
-            counts: [0; 3],
-            bytes: 0,
-            changed: None,
-            last_change: 0,
-            is_settling: false,
-            last_slot: None,
-        }
-    }
-
-    /// Like [`new`](Self::new), but also receives the messages published in other shards.
-    pub fn in_all_shards(subscribers: Arc<Subscribers>) -> Subscription {
-        let mut subscription = Subscription::new(subscribers);
-        subscription.mailbox = Arc::new(Mailbox { is_for_all_shards: true, ..Mailbox::default() });
-        subscription
-    }
-
-    /// Subscribes to a channel or a pattern, unless the client has already done so.
-    pub(crate) fn add(&mut self, topic: Topic, name: &Bytes) {
-        let name = (topic, Bytes::copy_from_slice(name));
-        if self.names.insert(name.clone()) {
-            self.on_toggled(&name);
-            self.counts[topic as usize] += 1;
-            self.bytes += name.1.len() + MESSAGE_OVERHEAD_BYTES;
-            let mut mailboxes = self.subscribers.mailboxes.write();
-            mailboxes.entry(name.clone()).or_default().push(self.mailbox.clone());
-            self.last_change = self.subscribers.on_changed(&mailboxes, &self.mailbox, &name, true);
-            // A split may have ended since the read that has checked the slot.
-            self.subscribers.check_slot(&name, &self.mailbox);
-        }
-    }
-
-    /// Subscribes retroactively, replaying the messages after `position`. Returns false if messages
-    /// are missing or the replay would take too long, in which case the subscriptions may or may
-    /// not have been added.
-    pub(crate) fn renew(&mut self, names: &[(Topic, Bytes)], position: Position) -> bool {
-        let is_pattern = |(topic, _): &&(Topic, Bytes)| *topic == Topic::Pattern;
-        let patterns: Vec<Bytes> = names.iter().filter(is_pattern).map(|(_, name)| name.clone()).collect();
-        self.with_room_for(&patterns, |own| own.add_since(names, &patterns, position)) == Some(true)
-    }
-
-    fn add_since(&mut self, names: &[(Topic, Bytes)], patterns: &[Bytes], position: Position) -> bool {
-        const COMPARED_MAX: u64 = 16 * COMPARED_MIN;
-        let subscribers = self.subscribers.clone();
-        let backlog = subscribers.backlog.lock();
-        let with_key_events = names.iter().any(|(topic, name)| may_get_key_events(*topic, name));
-        let Some(missed) = backlog.after(position, with_key_events) else { return false };
-        names.iter().for_each(|(topic, name)| self.add(*topic, name));
-        let mut compared = 0;
-        for delivery in missed.filter(|_| !planted(Mutant::RenewalSkipsMessages)) {
-            let message = &delivery.message;
-            if self.wants(delivery) {
-                self.mailbox.push(delivery);
-            }
-            for pattern in patterns.iter().filter(|_| message.audience == Audience::Channel) {
-                compared += 1;
-                if matches_within(pattern, &message.channel, &mut compared, COMPARED_MAX) {
-                    self.mailbox.push(&delivery.for_pattern(pattern));
-                }
-            }
-            if compared > COMPARED_MAX {
-                return false;
-            }
-        }
-        subscribers.limit_memory(&subscribers.mailboxes.read());
-        true
-    }
-
-    pub(crate) fn remove(&mut self, topic: Topic, name: &Bytes) {
-        let name = (topic, name.clone());
-        if self.names.remove(&name) {
-            self.on_toggled(&name);
-            self.counts[topic as usize] -= 1;
-            self.bytes -= name.1.len() + MESSAGE_OVERHEAD_BYTES;
-            self.last_change = self.unregister(&name);
-        }
-    }
-
-    /// Returns true once the client's changes have been reported, or if `gives_up` is set.
-    /// Otherwise, `waker` is called after the report.
-    pub(crate) fn settle(&mut self, waker: &Waker, gives_up: bool) -> bool {
-        self.is_settling = !gives_up && !self.subscribers.changes.lock().is_reported(self.last_change, waker);
-        !self.is_settling
-    }
-
-    /// Whether the client is waiting for a confirmation, which must precede any further message.
-    pub fn is_settling(&self) -> bool {
-        self.is_settling
-    }
-
-    /// Whether messages are waiting to be sent to the client.
-    pub fn has_messages(&self) -> bool {
-        !self.mailbox.state.lock().deliveries.is_empty()
-    }
-
-    fn on_toggled(&mut self, name: &(Topic, Bytes)) {
-        if let Some(changed) = &mut self.changed
-            && !changed.remove(name)
-        {
-            changed.insert(name.clone());
-        }
-    }
-
-    /// Returns the names that changed since the last call, each paired with true if it was added.
-    /// The leading flag is true if the list is the complete set.
-    pub(crate) fn take_changes(&mut self) -> (bool, Vec<(Topic, Bytes, bool)>) {
-        let changed = self.changed.replace(BTreeSet::new());
-        let names = changed.as_ref().unwrap_or(&self.names).iter();
-        (changed.is_none(), names.map(|name| (name.0, name.1.clone(), self.names.contains(name))).collect())
-    }
-
-    fn unregister(&self, name: &(Topic, Bytes)) -> u64 {
-        let mut mailboxes = self.subscribers.mailboxes.write();
-        let subscribers = mailboxes.get_mut(name).expect("a subscription is registered");
-        subscribers.retain(|mailbox| !Arc::ptr_eq(mailbox, &self.mailbox));
-        if subscribers.is_empty() {
-            mailboxes.remove(name);
-        }
-        self.subscribers.on_changed(&mailboxes, &self.mailbox, name, false)
-    }
-
-    /// The client's channels or patterns.
-    pub(crate) fn names(&self, topic: Topic) -> impl Iterator<Item = &Bytes> {
-        self.names.iter().filter(move |(of, _)| *of == topic).map(|(_, name)| name)
-    }
-
-    /// Returns all of the client's channels, patterns and shard channels.
-    pub fn all(&self) -> impl Iterator<Item = &(Topic, Bytes)> {
-        self.names.iter()
-    }
-
-    /// Whether the client has no subscription.
-    pub fn is_empty(&self) -> bool {
-        self.names.is_empty()
-    }
-
-    /// Numbers of channels, patterns and shard channels that the client has subscribed to.
-    pub fn counts(&self) -> [usize; 3] {
-        self.counts
-    }
-
-    /// Returns the memory used by the subscriptions in bytes, excluding pending messages.
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Whether the client still has the subscription that a delivery is for.
-    pub(crate) fn wants(&self, Delivery { pattern, message, .. }: &Delivery) -> bool {
-        self.names.contains(&match pattern {
-            Some(pattern) => (Topic::Pattern, pattern.clone()),
-            None => (message.audience.into(), message.channel.clone()),
-        })
-    }
-
-    /// Runs `add` if these additional patterns fit within the limit for the patterns of all
-    /// clients. No other client can take their room meanwhile.
-    pub(crate) fn with_room_for<T>(
-        &mut self,
-        patterns: &[Bytes],
-        add: impl FnOnce(&mut Self) -> T,
-    ) -> Option<T> {
-        if patterns.is_empty() {
-            return Some(add(self));
-        }
-        let subscribers = self.subscribers.clone();
-        let _adding = subscribers.adding_patterns.lock();
-        self.has_room_for(patterns).then(|| add(self))
-    }
-
-    fn has_room_for(&self, patterns_to_add: &[Bytes]) -> bool {
-        let mailboxes = self.subscribers.mailboxes.read();
-        let all = patterns(&mailboxes).map(|((_, pattern), _)| pattern).chain(patterns_to_add);
-        all.map(|pattern| pattern.len() + PATTERN_OVERHEAD_BYTES).sum::<usize>() <= PATTERN_BYTES_MAX
-    }
-}
-
-impl Drop for Subscription {
-    fn drop(&mut self) {
-        self.subscribers.clients.fetch_sub(1, Ordering::Relaxed);
-        for name in &self.names {
-            self.unregister(name);
-        }
-    }
 }
 
 #[cfg(test)]

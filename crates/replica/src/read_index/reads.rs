@@ -1,7 +1,7 @@
 //! Waiting reads, and the rounds that they share.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     ops::RangeInclusive,
 };
 
@@ -75,6 +75,8 @@ pub(crate) struct Reads {
     local_reads: u64,
     /// Deadlines of the reads that the driver executes.
     executing: BTreeMap<Ticket, u64>,
+    /// The reads that ask only for their read index, and so never reach the driver.
+    index_only: BTreeSet<Ticket>,
     /// Number of reads in `waiting`, `rounds` and `confirmed`.
     len: usize,
 }
@@ -87,6 +89,12 @@ impl Reads {
     pub(crate) fn push(&mut self, read: Read) {
         self.len += 1;
         self.waiting.push(read);
+    }
+
+    /// Adds a read that ends in [`take_index_only`](Self::take_index_only).
+    pub(crate) fn push_index_only(&mut self, read: Read) {
+        self.index_only.insert(read.ticket);
+        self.push(read);
     }
 
     /// Adds a read that needs no round, and waits only until `index` is applied.
@@ -168,7 +176,20 @@ impl Reads {
         round.requests
     }
 
-    /// Removes and returns the reads whose read index is applied.
+    /// Removes the index-only reads whose read index is applied, and returns each with its index.
+    pub(crate) fn take_index_only(&mut self, applied: Index) -> Vec<(Ticket, Index)> {
+        let mut ready = Vec::new();
+        if !self.index_only.is_empty() {
+            for (index, reads) in self.confirmed.range_mut(..=applied) {
+                let taken = reads.extract_if(.., |read| self.index_only.remove(&read.ticket));
+                ready.extend(taken.map(|read| (read.ticket, *index)));
+            }
+            self.len -= ready.len();
+        }
+        ready
+    }
+
+    /// Removes and returns the remaining reads whose read index is applied.
     pub(crate) fn take_ready(&mut self, applied: Index) -> Vec<Read> {
         let mut ready = Vec::new();
         while let Some(entry) = self.confirmed.first_entry().filter(|entry| *entry.key() <= applied) {
@@ -234,6 +255,9 @@ impl Reads {
         for reads in rounds.chain(self.confirmed.values_mut()).chain([&mut self.waiting]) {
             let ended = reads.extract_if(.., |read| why.ends(read.deadline));
             answers.extend(ended.map(|read| (read.ticket, why.not_executed())));
+        }
+        for (ticket, _) in &answers[before..] {
+            self.index_only.remove(ticket);
         }
         if !planted(Mutant::WaitersLeak) {
             self.len -= answers.len() - before;

@@ -79,6 +79,7 @@ impl Replica {
             {
                 return self.read_index.reads.push(read(command));
             }
+            Request::ReadIndex => return self.read_index.reads.push_index_only(read(Command::barrier())),
             Request::LocalRead(command) if self.leader().is_some() => {
                 let committed = Index(self.raft.raft.raft_log.committed);
                 return self.read_index.reads.push_at(committed, read(command));
@@ -271,7 +272,9 @@ fn uses_metadata(request: &Request) -> bool {
     request.changes_metadata() || uses_data(request)
 }
 
-/// Whether the request is a command, other than one that only waits for this member to catch up.
+/// Whether the request depends on the data, instead of only waiting for this member to catch up. A
+/// read index does, because it begins a subscription.
 fn uses_data(request: &Request) -> bool {
-    request.command().is_some_and(|command| *command != Command::barrier())
+    matches!(request, Request::ReadIndex)
+        || request.command().is_some_and(|command| *command != Command::barrier())
 }

@@ -53,6 +53,7 @@ pub(super) fn describe_answer(Ticket(ticket): Ticket, answer: &Answer) -> String
     match answer {
         Answer::Reply(Reply::Integer(number)) => format!("{ticket}: {number}"),
         Answer::Reply(reply) => format!("{ticket}: {reply:?}"),
+        Answer::ReadIndex { index, .. } => format!("{ticket}: read index {}", index.0),
         Answer::Opened(_) => format!("{ticket}: opened"),
         Answer::Done => format!("{ticket}: done"),
         Answer::NotExecuted(reason) => format!("{ticket}: not executed ({reason:?})"),

@@ -199,7 +199,7 @@ impl AuditRecord {
         let outcome = match answer {
             Answer::Unknown(_) => return,
             Answer::Reply(Reply::Error(_)) | Answer::NotExecuted(_) => "failed",
-            Answer::Reply(_) | Answer::Opened(_) | Answer::Done => "accepted",
+            Answer::Reply(_) | Answer::ReadIndex { .. } | Answer::Opened(_) | Answer::Done => "accepted",
         };
         self.outcome = outcome.to_string();
     }

@@ -256,14 +256,13 @@ impl ConnectionState {
         let users = service.users();
         // A new user may have the name of a deleted one.
         let is_same = |new: &&Arc<User>| new.created() == user.created();
-        let Some(user) = users.get(user.name()).filter(is_same).cloned() else { return false };
+        let accepts_login = |new: &&Arc<User>| self.unconfirmed.iter().all(|login| login.is_accepted_by(new));
+        // Without a user, a pending subscription is refused instead of delivering its messages.
+        self.user = users.get(user.name()).filter(is_same).filter(accepts_login).cloned();
+        let Some(user) = &self.user else { return false };
         let may_use_channel =
             |(topic, name): &(Topic, Bytes)| user.may_use_channel(name, *topic == Topic::Pattern);
-        let is_logged_in = self.unconfirmed.iter().all(|login| login.is_accepted_by(&user));
-        let may_stay =
-            is_logged_in && self.subscription.iter().flat_map(Subscription::all).all(may_use_channel);
-        self.user = Some(user);
-        may_stay
+        self.subscription.iter().flat_map(Subscription::all).all(may_use_channel)
     }
 
     /// Starts the next request. `input_bytes` is the size of this request plus the input that has

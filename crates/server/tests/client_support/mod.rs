@@ -20,6 +20,7 @@ use pontoon_kv::{
 };
 pub use pontoon_random::Rng;
 use pontoon_replica::{Answer, NotExecuted, Request, Ticket};
+use pontoon_resp::cluster::SlotRange;
 use pontoon_server::{
     Settings,
     client::{Listener, Service},
@@ -173,9 +174,12 @@ impl Server {
 
     /// Answers the read and the report that a `SUBSCRIBE` waits for.
     pub async fn accept_subscription(&self) {
-        self.answer_next(Reply::Integer(0)).await;
-        // With 0, the server doesn't renew its lease, so it submits nothing more.
-        self.answer_next(Reply::Integer(0)).await;
+        for (ticket, request) in self.next_requests(2).await {
+            // With 0, the server doesn't renew its lease, so it submits nothing more.
+            let report = Answer::Reply(Reply::Integer(0));
+            self.core
+                .answer(vec![(ticket, if request == Request::ReadIndex { read_index(0) } else { report })]);
+        }
     }
 
     pub fn assert_nothing_submitted(&self) {
@@ -205,6 +209,10 @@ impl Server {
             while let Ok(event) = inbox.recv_timeout(TIMEOUT) {
                 let Event::Requests(_, requests) = event else { continue };
                 for (ticket, request) in requests {
+                    if request == Request::ReadIndex {
+                        core.answer(vec![(ticket, read_index(machine.applied().index.0))]);
+                        continue;
+                    }
                     let (Request::Plain(command)
                     | Request::LoggedRead(command)
                     | Request::Guarded(_, command)
@@ -296,6 +304,11 @@ pub async fn server_and_client() -> (Server, Client) {
     let server = Server::start().await;
     let client = server.connect().await;
     (server, client)
+}
+
+/// The answer to [`Request::ReadIndex`] in a cluster with one shard.
+pub fn read_index(index: u64) -> Answer {
+    Answer::ReadIndex { index: Index(index), slots: SlotRange::ALL }
 }
 
 fn apply(machine: &mut Machine<MemStore>, proposal: Proposal) -> Outcome {

@@ -215,6 +215,7 @@ fn value(answer: Answer) -> Reply {
     match answer {
         Answer::Reply(reply) => as_received(reply),
         Answer::Done => Reply::Ok,
+        Answer::ReadIndex { .. } => unreachable!("only a subscription asks for a read index"),
         Answer::Opened(session) => Reply::Bytes(session.to_string().into()),
         Answer::Unknown(_) => error("UNKNOWN"),
         Answer::NotExecuted(reason) => error(match reason {

@@ -220,7 +220,7 @@ impl State {
             Control::Renew(position, names) => {
                 return pubsub::renew(position, names, |own, _, _| Ok(&mut own.subscription));
             }
-            Control::State if self.subscription.is_empty() => {
+            Control::State if self.subscription.is_empty() && !self.subscription.is_changing() => {
                 let proxy = self.proxy.as_mut().expect("the proxy has begun");
                 let hello = (self.protocol == Protocol::Resp3).then(|| vec!["HELLO".into(), "3".into()]);
                 let select = (self.database != Database::FIRST)
@@ -231,7 +231,7 @@ impl State {
                 return Action::Notices(vec![state]);
             }
             Control::State => {
-                return Action::Task(Task::new(|state: &mut State, wakeup| {
+                return Action::Task(Task::in_turn(|state: &mut State, wakeup| {
                     let State { topology, proxy, subscription, transaction, tracking, .. } = state;
                     let proxy = proxy.as_mut().expect("the proxy has begun");
                     let messages = proxy.messages(subscription, wakeup.waker, Protocol::Resp2);
@@ -312,11 +312,11 @@ impl Connection {
     fn process_requests(&mut self, now: Instant, limits: &Limits) {
         let Connection { machine, host, .. } = self;
         while machine.advance(host, now) {
-            if let Some(words) = self.input.pop_front() {
+            if let Some(words) = self.input.pop_front_if(|words| machine.admits(words)) {
                 let command = if words[0].ends_with(b"SUBSCRIBE") { &SUBSCRIBE } else { &PING };
                 let action = host.state.interpret(words, limits);
                 machine.on_request(action, RequestTimer::new(command, Vec::new()), host);
-            } else if !machine.on_input_drained() {
+            } else if machine.is_pipelining() || !machine.on_input_drained() {
                 break;
             }
         }

@@ -67,7 +67,7 @@ impl Feed {
     /// Fails with the reason if the feed has lost messages.
     pub fn take(&self, waker: &Waker) -> Result<(Vec<Arc<Message>>, Position), &'static str> {
         let backlog = self.subscribers.backlog.lock();
-        let deliveries = self.mailbox.state.lock().take(waker, usize::MAX, |_| true)?;
+        let deliveries = self.mailbox.state.lock().take(waker, usize::MAX, u64::MAX, |_| true)?;
         Ok((deliveries.iter().map(|delivery| delivery.message.clone()).collect(), backlog.end))
     }
 }

@@ -11,6 +11,7 @@ use super::{Mailbox, Subscribers, Subscription};
 impl Subscribers {
     /// Wakes the subscribers of the shard channels outside of these slots.
     pub(crate) fn on_slots_lost(&self, kept: SlotRange) {
+        self.backlog.lock().on_slots_lost();
         *self.kept_slots.lock() = kept;
         for (name, mailboxes) in self.mailboxes.read().iter() {
             mailboxes.iter().for_each(|mailbox| self.check_slot(name, mailbox));
@@ -33,7 +34,7 @@ impl Subscription {
     /// Returns the client's shard channels that have moved since the last call. All their messages
     /// are in the mailbox. `waker` is called when more channels move.
     pub(crate) fn take_lost_channels(&self, waker: &Waker) -> Vec<Bytes> {
-        if self.counts[Topic::ShardChannel as usize] == 0 {
+        if self.counts[Topic::ShardChannel as usize] == 0 || self.is_changing() {
             return Vec::new();
         }
         let mut state = self.mailbox.state.lock();

@@ -59,6 +59,8 @@ pub(super) struct Mailbox {
 #[derive(Debug, Default)]
 pub(super) struct MailboxState {
     pub(super) deliveries: VecDeque<Arc<Delivery>>,
+    /// Number of deliveries that have left the mailbox.
+    pub(super) taken: u64,
     /// The capacity of `deliveries`.
     slots: Option<Charge>,
     pub(super) bytes: usize,
@@ -158,12 +160,19 @@ impl Mailbox {
 }
 
 impl MailboxState {
-    /// Takes the oldest wanted messages until they have `bytes_max`, or returns the failure. The
-    /// deliveries of one message stay together, because a proxy can't resume between them.
+    /// Whether the mailbox still has one of the first `count` deliveries that it has received.
+    pub(super) fn has_any_of_first(&self, count: u64) -> bool {
+        self.taken < count && !self.deliveries.is_empty()
+    }
+
+    /// Takes the oldest wanted messages until they have `bytes_max` or `taken` reaches `taken_max`,
+    /// or returns the failure. The deliveries of one message stay together, because a proxy can't
+    /// resume between them.
     pub(super) fn take(
         &mut self,
         waker: &Waker,
         bytes_max: usize,
+        taken_max: u64,
         is_wanted: impl Fn(&Delivery) -> bool,
     ) -> Result<Vec<Arc<Delivery>>, &'static str> {
         if let Some(failure) = self.failure {
@@ -171,9 +180,13 @@ impl MailboxState {
         }
         self.waker.get_or_insert_with(|| waker.clone());
         let (mut taken, mut bytes) = (Vec::<Arc<Delivery>>::new(), 0);
-        while let Some(next) = self.deliveries.pop_front_if(|next| {
-            bytes < bytes_max || taken.last().is_some_and(|last| Arc::ptr_eq(&last.message, &next.message))
-        }) {
+        while self.taken < taken_max
+            && let Some(next) = self.deliveries.pop_front_if(|next| {
+                bytes < bytes_max
+                    || taken.last().is_some_and(|last| Arc::ptr_eq(&last.message, &next.message))
+            })
+        {
+            self.taken += 1;
             self.bytes -= next.bytes();
             self.ahead_of_request = self.ahead_of_request.map(|count| count.saturating_sub(1));
             if is_wanted(&next) {

@@ -84,8 +84,18 @@ impl Subscription {
         self.mailbox.state.lock().batch_bytes
     }
 
-    /// Takes pending messages. `waker` is called when an empty mailbox gets more. An error is the
-    /// reason for disconnecting the client.
+    /// Whether messages are ready to be sent to the client.
+    pub fn has_messages(&self) -> bool {
+        self.mailbox.state.lock().has_any_of_first(self.due_deliveries())
+    }
+
+    /// Number of deliveries that needn't wait for a confirmation, including those already taken.
+    fn due_deliveries(&self) -> u64 {
+        self.next_cut().map_or(u64::MAX, |cut| cut.deliveries)
+    }
+
+    /// Takes the messages that precede the next confirmation. `waker` is called when an empty
+    /// mailbox gets more. An error is the reason for disconnecting the client.
     pub(crate) fn take(&self, waker: &Waker, portion: Portion) -> Result<Vec<Arc<Delivery>>, &'static str> {
         let bytes_max = match portion {
             Portion::Nothing => 0,
@@ -94,7 +104,7 @@ impl Subscription {
         };
         let mut state = self.mailbox.state.lock();
         // After `UNSUBSCRIBE`, the client would take a late message for the reply to a request.
-        let taken = state.take(waker, bytes_max, |delivery| self.wants(delivery))?;
+        let taken = state.take(waker, bytes_max, self.due_deliveries(), |delivery| self.wants(delivery))?;
         if portion == Portion::Batch {
             state.batch_bytes = taken.iter().map(|delivery| delivery.bytes()).sum();
         }
@@ -111,8 +121,9 @@ impl Subscription {
         let backlog = self.subscribers.backlog.lock();
         let taken = self.take(waker, portion)?;
         let state = self.mailbox.state.lock();
-        let is_complete = state.deliveries.is_empty() && state.failure.is_none();
-        let position = if is_complete { Some(backlog.end) } else { taken.last().map(|last| last.position) };
+        let is_complete = !state.has_any_of_first(self.due_deliveries()) && state.failure.is_none();
+        let end = self.next_cut().map_or(backlog.end, |cut| cut.position);
+        let position = if is_complete { Some(end) } else { taken.last().map(|last| last.position) };
         Ok((taken, position))
     }
 }

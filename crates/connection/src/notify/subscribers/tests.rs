@@ -1,6 +1,9 @@
 //! Tests for the limits on pattern matching work and on memory.
 
+use std::task::Waker;
+
 use super::*;
+use crate::protocol::Position;
 
 fn subscribe(subscribers: &Arc<Subscribers>, patterns: impl Iterator<Item = String>) -> Subscription {
     let mut subscription = Subscription::new(subscribers.clone());

@@ -13,7 +13,7 @@ use super::{
     Action, Reject,
     client::rename,
     modules,
-    pubsub::is_subscriber,
+    pubsub::{is_changing, is_subscriber},
     table::{Handler, ServerCommand, command},
     words::{bulk, integer, text},
 };
@@ -35,7 +35,7 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
     ServerCommand::new(ECHO, Handler::Reply(echo)),
     command("hello", -1, FIRST_STEPS, Handler::Action(hello))
         .summary("Chooses RESP2 or RESP3: HELLO [protover [AUTH user password] [SETNAME name]]"),
-    ServerCommand::new(PING, Handler::Reply(ping)),
+    ServerCommand::new(PING, Handler::Slow(ping, ping_in_turn)),
     command("quit", -1, ANYTIME, Handler::Reply(quit))
         .summary("Closes the connection after the pending replies"),
     command("reset", 1, ANYTIME, Handler::Reply(reset)).summary("Resets the connection to its initial state"),
@@ -55,6 +55,24 @@ fn ping(arguments: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result
         [_, message] => Ok(Reply::Bytes(message.clone())),
         _ => Err(Reject::Arity("ping")),
     }
+}
+
+/// Handles `PING`, whose reply depends on whether the pending subscription changes succeed.
+fn ping_in_turn(
+    arguments: &[Bytes],
+    state: &mut ConnectionState,
+    service: &Service,
+) -> Result<Action, Reject> {
+    let reply = ping(arguments, state, service)?;
+    if !is_changing(state) {
+        return Ok(Action::Reply(reply));
+    }
+    let (arguments, bytes) = (copies(arguments), reply.bytes() as usize);
+    let task = Task::in_turn(move |state: &mut ConnectionState, _| {
+        let service = state.service.clone();
+        Progress::Replies(vec![ping(&arguments, state, &service).unwrap_or_else(reply::error)])
+    });
+    Ok(Action::Task(task.with_bytes(bytes)))
 }
 
 fn echo(arguments: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Reply, Reject> {

@@ -39,7 +39,9 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             Action::Reply(Reply::Ok)
         }
         Control::State if state.proxy.is_none() => return Err(Reject::Syntax),
-        Control::State if pubsub::is_subscriber(state) => Action::Task(Task::new(describe_subscriber)),
+        Control::State if pubsub::is_subscriber(state) || pubsub::is_changing(state) => {
+            Action::Task(Task::in_turn(describe_subscriber))
+        }
         Control::State => Action::Notices(vec![describe(state)]),
         _ if !state.is_authenticated() => return Err(Reject::NoAuth),
         Control::Ping { proxy, is_padded } => {
@@ -104,7 +106,7 @@ pub(super) fn check_routing(
 /// a new subscription from a position before it existed.
 fn describe_subscriber(state: &mut ConnectionState, wakeup: pontoon_connection::Wakeup<'_>) -> Progress {
     let (Some(proxy), Some(subscription)) = (&mut state.proxy, &state.subscription) else {
-        unreachable!("no request runs between the creation of a task and its end")
+        unreachable!("only subscription changes run between the creation of this task and its end")
     };
     match proxy.messages(subscription, wakeup.waker, state.protocol) {
         Ok(messages) => Progress::Notices(messages.into_iter().chain([describe(state)]).collect()),

@@ -17,6 +17,7 @@ use tokio::time::sleep_until;
 
 use super::{
     Action, Reject,
+    slots::check_channels,
     table::{Handler, ServerCommand, command, resolve},
 };
 use crate::{
@@ -115,6 +116,11 @@ pub(crate) fn is_subscriber(state: &ConnectionState) -> bool {
     state.subscription.as_ref().is_some_and(|subscription| !subscription.is_empty())
 }
 
+/// Whether the client is waiting for the confirmation of a subscription change.
+pub(super) fn is_changing(state: &ConnectionState) -> bool {
+    state.subscription.as_ref().is_some_and(Subscription::is_changing)
+}
+
 fn subscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     Ok(pubsub::subscribe(Topic::Channel, &words[1..], permit))
 }
@@ -124,8 +130,9 @@ fn psubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<A
 }
 
 /// Handles `SSUBSCRIBE`. Slots aren't checked for a proxy, which subscribes on every shard.
-fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     if state.sees_cluster() {
+        check_channels(state.command, &words[1..], service)?;
         return Ok(pubsub::subscribe_in_slot(&words[1..], permit));
     }
     Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], permit))

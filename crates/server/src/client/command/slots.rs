@@ -4,6 +4,7 @@
 //! The server only counts them, and refuses early those that would otherwise block or be queued. It
 //! also [redirects](crate::client::redirect_clients) requests before a planned shutdown.
 
+use bytes::Bytes;
 use pontoon_kv::{ClusterMode, Command, CommandError, Database, Limits, registry::Spec};
 use pontoon_replica::Request;
 use pontoon_resp::cluster::{Moved, Slot};
@@ -47,6 +48,20 @@ pub(super) fn check_slots(command: &Command, limits: &Limits, service: &Service)
         return Err(CommandError::CROSS_SLOT.into());
     }
     Ok(())
+}
+
+/// Counts, refuses or redirects a direct client's request for shard channels as if they were keys.
+pub(super) fn check_channels(
+    request: &'static Spec,
+    names: &[Bytes],
+    service: &Service,
+) -> Result<(), Reject> {
+    let (command, limits) = (Command::check_channels(names), service.limits());
+    count_slots(request, &command, &limits, service);
+    if limits.cluster_mode == ClusterMode::Strict && names_several_slots(&command, service) {
+        return Err(CommandError::CROSS_SLOT.into());
+    }
+    moved(Some(Slot::of(&names[0])), service).map_or(Ok(()), |moved| Err(Reject::Moved(moved)))
 }
 
 /// Redirects a direct client's request if the server is about to stop. `ONCE` is executed as usual,

@@ -130,7 +130,7 @@ impl Host for ServerHost<'_> {
 
     fn encode_messages(&mut self, waker: &Waker, portion: Portion) -> Result<(), &'static str> {
         let (state, output) = (&mut self.state, &mut self.output);
-        if let Some(subscription) = state.subscription.as_mut().filter(|own| !own.is_settling()) {
+        if let Some(subscription) = &mut state.subscription {
             match &mut state.proxy {
                 None => pubsub::encode_messages(subscription, waker, state.protocol, portion, output)?,
                 Some(proxy) => proxy.encode_messages(subscription, waker, state.protocol, portion, output)?,

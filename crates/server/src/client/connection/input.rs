@@ -23,6 +23,9 @@ const READ_BYTES_MAX: usize = 256 << 10;
 /// Maximum protocol overhead of an argument, or of a command's name in a `BATCH`.
 const FRAMING_BYTES_MAX: u64 = 64;
 
+/// The next complete request and its length on the wire, if it has arrived.
+pub(crate) type NextRequest = Result<Option<(Parsed, usize)>, ProtocolError>;
+
 /// A connection's input buffer and parser.
 pub(crate) struct Input {
     /// The limits that requests are checked against.
@@ -32,6 +35,8 @@ pub(crate) struct Input {
     /// Whether the requests come from a proxy, which adds words to them.
     pub(crate) has_envelopes: bool,
     parser: RequestParser,
+    /// The result of [`Input::next_request`] that was put back.
+    held: Option<Box<NextRequest>>,
     pub(crate) buffer: BytesMut,
     read_bytes: usize,
     /// Whether the client has closed its side of the connection.
@@ -45,6 +50,7 @@ impl Input {
             is_authenticated: authenticated,
             has_envelopes: false,
             parser: RequestParser::new(request_limits(&limits, authenticated)),
+            held: None,
             buffer: BytesMut::new(),
             read_bytes: READ_BYTES_MIN,
             has_ended: false,
@@ -59,8 +65,22 @@ impl Input {
         self.parser.set_limits(limits);
     }
 
-    /// Returns the next complete request and its length on the wire.
-    pub(crate) fn next_request(&mut self) -> Result<Option<(Parsed, usize)>, ProtocolError> {
+    /// Whether no part of another request has arrived.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.buffer.is_empty() && self.held.is_none()
+    }
+
+    /// Makes [`Input::next_request`] return the same result again.
+    pub(crate) fn put_back(&mut self, next: NextRequest) {
+        if !matches!(next, Ok(None)) {
+            self.held = Some(Box::new(next));
+        }
+    }
+
+    pub(crate) fn next_request(&mut self) -> NextRequest {
+        if let Some(held) = self.held.take() {
+            return *held;
+        }
         let bytes_before = self.buffer.len();
         let Some(parsed) = self.parser.parse(&mut self.buffer)? else { return Ok(None) };
         let request_bytes = bytes_before - self.buffer.len();
@@ -145,7 +165,8 @@ impl Input {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.buffer.capacity() + self.parser.bytes()
+        let held = if let Some(Ok(Some((_, bytes)))) = self.held.as_deref() { *bytes } else { 0 };
+        self.buffer.capacity() + self.parser.bytes() + held
     }
 }
 

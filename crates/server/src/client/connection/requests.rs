@@ -9,7 +9,10 @@ use pontoon_replica::{Answer, NotExecuted, Overload, Request};
 use pontoon_resp::Parsed;
 use tokio::time::Instant;
 
-use super::{Connection, Next, Upload, input::UPLOAD_BYTES_MIN};
+use super::{
+    Connection, Next, Upload,
+    input::{NextRequest, UPLOAD_BYTES_MIN},
+};
 use crate::{
     client::{
         command::{self, Action, Reject},
@@ -60,13 +63,18 @@ impl Connection<'_> {
                 continue;
             }
             if let Some(subscription) = &self.host.state.subscription
-                && !self.input.buffer.is_empty()
+                && !self.input.is_empty()
+                && !self.machine.is_pipelining()
                 && !self.machine.refuses_pipeline()
                 && !subscription.admits_request()
             {
                 break Next::Messages;
             }
             match self.input.next_request() {
+                next if self.machine.is_pipelining() && !self.may_follow_change(&next) => {
+                    self.input.put_back(next);
+                    break Next::Progress;
+                }
                 Ok(Some((parsed, bytes))) => {
                     // A large buffer would sit idle, or take the next upload without asking.
                     if bytes >= UPLOAD_BYTES_MIN && (self.input.buffer.is_empty() || !self.memory.is_ample())
@@ -100,6 +108,15 @@ impl Connection<'_> {
             self.host.state.publish(now, self.bytes());
         }
         if is_submitted { next } else { Next::Turn }
+    }
+
+    /// Whether to act on the next input although subscription changes are still unconfirmed.
+    fn may_follow_change(&self, next: &NextRequest) -> bool {
+        match next {
+            Ok(Some((Parsed::Request(words), _))) => self.machine.admits(words),
+            Ok(None) => !self.input.has_ended && !self.input.is_uploading(),
+            Ok(Some((Parsed::TooLarge { .. }, _))) | Err(_) => false,
+        }
     }
 
     fn on_request(&mut self, parsed: Parsed, now: Instant) {

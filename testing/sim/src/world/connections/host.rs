@@ -66,7 +66,6 @@ impl Host for SimHost {
     fn encode_messages(&mut self, waker: &Waker, portion: Portion) -> Result<(), &'static str> {
         let (subscription, output) = (&mut self.state.subscription, &mut self.output);
         match &mut self.state.proxy {
-            _ if subscription.is_settling() => return Ok(()),
             None => pubsub::encode_messages(subscription, waker, Protocol::Resp2, portion, output)?,
             Some(proxy) => proxy.encode_messages(subscription, waker, Protocol::Resp2, portion, output)?,
         }

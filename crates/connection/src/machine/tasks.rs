@@ -1,0 +1,120 @@
+//! Begins and resumes tasks, and lets [pipelined](crate::Task::pipelined) ones overlap.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::{
+    ConnectionMachine, Host,
+    followers::{Follower, Followers},
+    host::wording,
+    running::Running,
+};
+use crate::{Progress, pubsub, reply};
+
+impl<S> ConnectionMachine<S> {
+    /// Whether the driver may interpret a request with these words now. If not, it must keep the
+    /// request until the earlier ones have been answered, because merely interpreting a request
+    /// such as `HELLO` changes the connection's state.
+    #[inline]
+    pub fn admits(&self, words: &[Bytes]) -> bool {
+        !self.is_pipelining() || pubsub::may_follow_change(words)
+    }
+
+    /// Whether subscription changes are waiting for their confirmations. Meanwhile, the driver must
+    /// hold back everything but the requests that the machine [admits](Self::admits), including a
+    /// protocol error and the end of the input.
+    #[inline]
+    pub fn is_pipelining(&self) -> bool {
+        self.running().is_some_and(|running| running.task.is_pipelined())
+    }
+
+    /// Whether another request may queue up behind the running task. A `CLIENT REPLY SKIP` would no
+    /// longer cover that task if the driver went on to the next request.
+    pub(super) fn takes_follower(&self, host: &impl Host) -> bool {
+        self.is_pipelining() && self.followers.has_room() && self.refusal().is_none() && host.wants_reply()
+    }
+
+    pub(super) fn advance_tasks(&mut self, may_begin: bool, host: &mut impl Host<State = S>, now: Instant) {
+        if let Some(newest) = self.followers.newest_task().filter(|newest| !newest.has_begun) {
+            newest.begin(host.state(), now);
+            if let Some(request) = newest.task.request.take() {
+                newest.submit(self.pipeline.skip(), request, host, now);
+            }
+        }
+        match self.task.take_if(|running| running.has_begun || may_begin) {
+            Some(running) if running.has_begun => self.resume(running, host, now),
+            Some(running) => self.begin_task(running, host, now),
+            None => {}
+        }
+        while self.task.is_none()
+            && let Some(follower) = self.followers.pop()
+        {
+            self.deliver_invalidations(host);
+            self.pipeline.encode(host.output());
+            match follower {
+                Follower::Reply(reply, protocol) => self.pipeline.complete(reply, protocol),
+                Follower::Task(running) => {
+                    // The messages from before the task's arrival precede its replies.
+                    self.task = Some(running);
+                    self.deliver_messages(host);
+                    let running = self.task.take().expect("the task was just set");
+                    self.resume(running, host, now);
+                }
+            }
+        }
+    }
+
+    fn begin_task(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {
+        if let Some(refusal) = self.refusal() {
+            return self.refuse(refusal, &running.timer, host);
+        }
+        if !self.pipeline.is_empty() {
+            self.task = Some(running);
+            return;
+        }
+        running.begin(host.state(), now);
+        self.resume(running, host, now);
+    }
+
+    fn resume(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {
+        let is_closing =
+            self.phase.is_ending() || (self.phase.outage().is_some() && running.task.is_blocking);
+        let time = running.timer.time(now);
+        match running.resume(host.state(), is_closing, &self.waker, now) {
+            Progress::Submit(request) => {
+                let number = self.pipeline.skip();
+                self.begin_fetch(number, running.timer.command, &request, host);
+                running.submit(number, request, host, now);
+                // The task may also wait for a time.
+                self.resume(running, host, now);
+            }
+            Progress::Wait(until) => {
+                running.wake_at = until;
+                self.task = Some(running);
+            }
+            Progress::Replies(replies) if running.task.is_blocking => {
+                self.end_request(&running.timer, None, replies, host);
+            }
+            Progress::Replies(replies) => self.end_request(&running.timer, time, replies, host),
+            Progress::Notices(notices) => self.pipeline.notify(notices),
+            Progress::Answer(answer) => {
+                self.refuse_after(&answer);
+                let (outcome, _) = reply::outcome(&answer, wording(host));
+                host.on_end(&running.timer, time, outcome);
+                match reply::notice(&answer, wording(host)) {
+                    Some(notice) if host.is_proxied() => self.pipeline.notify([notice]),
+                    _ => self.reply(reply::answer(answer, wording(host)), host),
+                }
+            }
+            Progress::Disconnect(reason) => {
+                if !is_closing {
+                    host.on_disconnect(reason);
+                }
+                // Their replies would be mistaken for this task's.
+                self.followers = Followers::default();
+                self.close();
+            }
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! Subscription changes take effect on arrival, and only their confirmations wait for the cluster.
+
+use bytes::{Bytes, BytesMut};
+use pontoon_connection::protocol::{Notice, Position};
+use pontoon_kv::{Audience, Index, Message, Observer, Reply, WriteBatch};
+use pontoon_replica::{Answer, NotExecuted, Request, Ticket};
+use pontoon_resp::FrameParser;
+use tokio::io::AsyncReadExt;
+
+use crate::client_support::{Client, Server, patient_settings, read_index};
+
+/// A server whose reports of subscriber counts succeed whenever the test waits for a read index.
+struct Scene {
+    server: Server,
+    client: Client,
+    received: BytesMut,
+}
+
+impl Scene {
+    async fn direct() -> Scene {
+        let server = Server::with(patient_settings(), 1024).await;
+        Scene { client: server.connect().await, server, received: BytesMut::new() }
+    }
+
+    /// Sends requests, separated by `;`, and returns the tickets of their first `count` read
+    /// indexes. The last request must be a subscription, which proves that the others have arrived.
+    async fn send(&mut self, requests: &str, count: usize) -> Vec<Ticket> {
+        self.client.send(format!("{}\r\n", requests.replace(';', "\r\n"))).await;
+        let mut reads = Vec::new();
+        while reads.len() < count {
+            for (ticket, request) in self.server.next().await {
+                match request {
+                    Request::ReadIndex => reads.push(ticket),
+                    _ => self.server.answer(ticket, Reply::Integer(0)),
+                }
+            }
+        }
+        reads
+    }
+
+    /// Answers these read indexes, and executes all requests from now on.
+    fn answer(&self, reads: Vec<Ticket>, answers: impl IntoIterator<Item = Answer>) {
+        self.server.core.answer(reads.into_iter().zip(answers).collect());
+        self.server.run_machine();
+    }
+
+    /// Applies an entry that publishes its index on each of these channels.
+    fn publish(&self, index: u64, channels: &[&'static str]) {
+        let message = |channel: &&'static str| Message {
+            index: Index(index),
+            audience: Audience::Channel,
+            channel: (*channel).into(),
+            text: index.to_string().into(),
+        };
+        let messages = channels.iter().map(message).collect();
+        self.server.core.notifier().on_entries(Index(index), &WriteBatch::new(), messages);
+    }
+
+    /// Number of channels for which the server counts a subscriber.
+    async fn counted_channels(&self) -> usize {
+        self.server.connect().await.figure("stats", "pubsub_channels").await
+    }
+
+    async fn frame(&mut self) -> Bytes {
+        loop {
+            if let Some(frame) = FrameParser::default().parse(&mut self.received).expect("replies are RESP") {
+                return frame;
+            }
+            assert!(self.client.stream.read_buf(&mut self.received).await.expect("a reply") > 0);
+        }
+    }
+
+    async fn expect(&mut self, expected: &[&str]) {
+        for expected in expected {
+            let found = summary(&self.frame().await);
+            assert!(found.starts_with(expected), "{found:?} comes instead of {expected:?}");
+        }
+    }
+}
+
+/// The lines of RESP without their headers, such as `subscribe a :1`.
+fn summary(frames: &[u8]) -> String {
+    let text = String::from_utf8_lossy(frames);
+    text.lines().filter(|line| !line.starts_with(['*', '$', '>', '%'])).collect::<Vec<_>>().join(" ")
+}
+
+#[tokio::test]
+async fn changes_take_effect_before_the_first_is_confirmed() {
+    let mut scene = Scene::direct().await;
+    let mut reads = scene.send("SUBSCRIBE a;PING;SUBSCRIBE b", 2).await;
+    scene.publish(101, &["a", "b", "c"]);
+    reads.extend(scene.send("UNSUBSCRIBE a;SUBSCRIBE c", 1).await);
+    scene.publish(102, &["a", "b", "c"]);
+    assert_eq!(scene.counted_channels().await, 2);
+    scene.answer(reads, [100, 100, 101].map(read_index));
+    scene.expect(&["subscribe a :1", "pong", "subscribe b :2", "message a 101", "message b 101"]).await;
+    scene.expect(&["unsubscribe a :1", "subscribe c :2", "message b 102", "message c 102"]).await;
+}
+
+#[tokio::test]
+async fn a_lagging_server_skips_messages_up_to_the_read_index() {
+    let mut scene = Scene::direct().await;
+    let reads = scene.send("SUBSCRIBE old;SUBSCRIBE new", 2).await;
+    (101..=103).for_each(|index| scene.publish(index, &["old", "new"]));
+    scene.answer(reads, [100, 102].map(read_index));
+    scene.expect(&["subscribe old :1", "message old 101", "message old 102", "subscribe new :2"]).await;
+    scene.expect(&["message old 103", "message new 103"]).await;
+}
+
+#[tokio::test]
+async fn a_proxy_can_resume_between_any_two_confirmations() {
+    let mut scene = Scene::direct().await;
+    scene.client = scene.server.connect_proxy().await;
+    let changes = ["SUBSCRIBE old", "SUBSCRIBE new", "UNSUBSCRIBE old", "SUBSCRIBE last"];
+    let reads = scene.send(&changes.map(|change| format!("{change};PROXY STATE")).join(";"), 3).await;
+    (101..=103).for_each(|index| scene.publish(index, &["old", "new"]));
+    scene.answer(reads, [100, 102, 102].map(read_index));
+    let (mut seen, mut position) = (Vec::new(), Position::default());
+    while seen.last().is_none_or(|last| last != "subscribe new :2") {
+        seen.extend(on_frame(&scene.frame().await, &mut position));
+    }
+    assert_eq!(seen, ["subscribe old :1", "message old 101 message old 102", "subscribe new :2"]);
+    assert_eq!(position, Position(103 << 64), "a renewal would replay an old message or leave a gap");
+    while seen.len() == 3 {
+        seen.extend(on_frame(&scene.frame().await, &mut position));
+    }
+    assert_eq!((&seen[3][..], position), ("unsubscribe old :1", Position(103 << 64)));
+}
+
+/// Returns the replies or messages in a frame for a proxy, and tracks the subscriber's position.
+fn on_frame(frame: &Bytes, position: &mut Position) -> Option<String> {
+    match Notice::decode(frame) {
+        None => Some(summary(frame)),
+        Some(Ok(Notice::Messages(reached, messages))) => {
+            *position = reached;
+            (!messages.is_empty()).then(|| summary(&messages))
+        }
+        Some(_) => None,
+    }
+}
+
+#[tokio::test]
+async fn a_refused_subscription_undoes_only_itself() {
+    let mut scene = Scene::direct().await;
+    let reads = scene.send("SUBSCRIBE a b;PING;UNSUBSCRIBE x;SUBSCRIBE b", 2).await;
+    scene.publish(101, &["a", "b"]);
+    scene.answer(reads, [Answer::NotExecuted(NotExecuted::TimedOut), read_index(100)]);
+    scene.expect(&["-", "+PONG", "unsubscribe x :0", "subscribe b :1", "message b 101"]).await;
+    assert_eq!(scene.counted_channels().await, 1);
+}
+
+/// The client may retry the whole pipeline, because its first request wasn't executed.
+#[tokio::test]
+async fn a_write_behind_a_refused_subscription_is_refused_too() {
+    let mut scene = Scene::direct().await;
+    let mut reads = scene.send("SUBSCRIBE a;SUBSCRIBE b;UNSUBSCRIBE;INCR n", 2).await;
+    scene.server.core.answer(vec![(reads.remove(0), Answer::NotExecuted(NotExecuted::TimedOut))]);
+    scene.expect(&["-"]).await;
+    scene.answer(reads, [read_index(0)]);
+    scene.expect(&["subscribe b :1", "unsubscribe b :0", "-"]).await;
+}
+
+#[tokio::test]
+async fn errors_and_other_requests_wait_for_earlier_confirmations() {
+    let mut scene = Scene::direct().await;
+    let long = "x".repeat(5000);
+    let requests = format!("SUBSCRIBE a;SUBSCRIBE;SUBSCRIBE {long};SUBSCRIBE b;GET k;RESET;SUBSCRIBE c;*x");
+    let reads = scene.send(&requests, 2).await;
+    scene.answer(reads, [0, 0].map(read_index));
+    scene.expect(&["subscribe a :1", "-ERR wrong number", "-ERR not executed", "subscribe b :2"]).await;
+    scene.expect(&["-ERR Can't execute 'get'", "+RESET", "subscribe c :1", "-ERR Protocol error"]).await;
+}
+
+#[tokio::test]
+async fn unconfirmed_changes_are_bounded() {
+    let mut scene = Scene::direct().await;
+    let requests: Vec<String> = (0..3000).map(|number| format!("SUBSCRIBE {number}")).collect();
+    let reads = scene.send(&requests.join(";"), 2049).await;
+    assert_eq!((reads.len(), scene.counted_channels().await), (2049, 2049));
+    scene.answer(reads, std::iter::repeat(read_index(0)));
+    for number in 0..3000 {
+        scene.expect(&[&format!("subscribe {number} :{}", number + 1)]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_subscription_obeys_the_users_at_its_read_index() {
+    for (rules, error) in [("on >sesame +@all &other", "-NOPERM"), ("on >changed +@all &*", "-NOAUTH")] {
+        let mut scene = Scene::direct().await;
+        scene.server.publish_user("app", "on >sesame +@all &*");
+        let reads = scene.send("AUTH app sesame;SUBSCRIBE secret", 1).await;
+        scene.server.publish_user("app", rules);
+        scene.publish(101, &["secret"]);
+        scene.answer(reads, [read_index(100)]);
+        scene.expect(&["+OK", error]).await;
+        assert_eq!(scene.counted_channels().await, 0);
+    }
+}
