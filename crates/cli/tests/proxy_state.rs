@@ -5,7 +5,7 @@ use pontoon_resp::Reply;
 
 use crate::{
     proxy::{await_all, await_blocked, route},
-    support::{Cluster, Connection, array, proxy::Proxy, text, wait_until},
+    support::{Cluster, Connection, array, bulk, proxy::Proxy, text, wait_until},
 };
 
 #[test]
@@ -34,6 +34,30 @@ fn a_subscriber_misses_no_key_events_during_a_failover() {
     for (channel, text) in messages.into_iter().chain([("news", "2")]) {
         assert_eq!(by_name.receive(), Some(array(&["message", channel, text])));
         assert_eq!(by_pattern.receive(), Some(array(&["pmessage", "*", channel, text])));
+    }
+}
+
+#[test]
+fn pipelined_subscriptions_share_log_entries() {
+    let cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
+    let (leader, proxy) = (cluster.await_leader(), Proxy::start(&cluster, &[]));
+    let last_index = || cluster.figure(leader, "raft_last_index").expect("the server reports its log");
+    for (name, mut client) in [("direct", cluster.connect(leader % 3 + 1)), ("proxied", proxy.connect())] {
+        client.ask("PING");
+        let before = last_index();
+        let requests: String =
+            (0..300).map(|number| format!("SUBSCRIBE {name}{number}\r\nPING\r\n")).collect();
+        client.send(requests.as_bytes()).unwrap();
+        for number in 0..300 {
+            let confirmation =
+                vec![bulk("subscribe"), bulk(&format!("{name}{number}")), Reply::Integer(number + 1)];
+            assert_eq!(client.receive(), Some(Reply::Array(confirmation)));
+            assert_eq!(client.receive(), Some(array(&["pong", ""])));
+        }
+        let entries = last_index() - before;
+        assert!(entries <= 20, "{name} subscriptions take {entries} entries");
+        assert_eq!(proxy.connect().ask(&format!("PUBLISH {name}299 x")), Reply::Integer(1));
     }
 }
 

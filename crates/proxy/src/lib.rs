@@ -37,7 +37,6 @@ mod relay;
 mod router;
 mod scripts;
 mod sessions;
-mod subscriptions;
 mod timing;
 
 pub use driver::{Listener, Proxy, Settings, bind_port};

@@ -8,7 +8,7 @@
 //!
 //! - The relay has one [`Lane`] per shard in use. [`steering`] assigns requests to lanes, and
 //!   [`multi_shard`] coordinates those that span several. With a single shard, most requests bypass
-//!   the inbox.
+//!   the inbox. Changes to [`subscriptions`] go to all lanes at once.
 //! - A reply that changes the connection state is held until the server reports the new state, so
 //!   the [`context`] always matches the replies that the client has seen.
 //! - A client that caches keys misses invalidations while it has no link. It is told to flush its
@@ -40,6 +40,7 @@ mod request;
 mod session;
 mod sharing;
 mod steering;
+mod subscriptions;
 
 use std::time::Duration;
 
@@ -64,7 +65,7 @@ pub use self::{
     link::LinkEnd,
     pipelines::{PipelineLimits, Pipelines, Seat, Sharing},
 };
-use crate::{Router, sessions::RelayId, subscriptions::Precedence, timing::TICK};
+use crate::{Router, sessions::RelayId};
 
 /// Limits on the number and size of unanswered requests, beyond which the client has to wait.
 const REQUESTS_MAX: u64 = 1024;
@@ -90,7 +91,6 @@ pub struct Relay {
     has_used_keys: bool,
     arrival: Arrival,
     hangup: Option<Box<Hangup>>,
-    precedence: Option<Box<Precedence>>,
 }
 
 /// The current time and the router, borrowed for one step of a relay.
@@ -121,22 +121,25 @@ impl Relay {
             has_used_keys: false,
             arrival: Arrival::Silent,
             hangup: None,
-            precedence: None,
         }
     }
 
     /// Processes the bytes that have arrived, and fills the buffers for the client and the servers.
     pub fn advance(&mut self, now: Duration, router: &mut Router) {
         let env = &mut Env { now, router };
-        let released = self.client.buffers.to_client.len();
 
         // 1. Replies come first, because they make room for requests and update the context that
         // all later steps use. The other lanes follow the active lane's context changes.
-        self.lanes.active_mut().receive(&mut self.client, env);
-        if !env.router.is_unsharded() {
-            self.review_lanes(env);
+        loop {
+            self.lanes.active_mut().receive(&mut self.client, env);
+            if !env.router.is_unsharded() {
+                self.review_lanes(env);
+            }
+            // The lanes pause at each subscription change, until all of them have reached it.
+            if !self.client.changes.are_pending() || !self.advance_oldest_change(env) {
+                break;
+            }
         }
-        self.precedence.take_if(|own| own.on_answered(self.client.reorder.next));
 
         // 2. The replies may have dropped a link, ended the connection or completed a login. Each
         // of these decides whether more requests are accepted, and under which limits.
@@ -169,27 +172,23 @@ impl Relay {
         }
 
         // 5. Sending opens links, so only afterwards is it known which lanes lack a login or have
-        // requests in flight. A fan-out comes last, to hold back the output of all earlier steps.
+        // requests in flight.
         self.lanes.active_mut().send(&self.client, env);
         if !env.router.is_unsharded() {
             self.lanes.others_mut().iter_mut().for_each(|lane| lane.send(&self.client, env));
             self.spread_login(env);
             self.pause_early_lanes();
-            if self.client.multi_shard.is_fanning_out() {
-                self.client.hold_for_fanout(released, &self.lanes, env.router);
-            }
         }
     }
 
     /// Returns when to call [`advance`](Relay::advance) next, or `None` if no timer is pending.
     pub fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
         let active = self.lanes.active();
-        if self.lanes.others().is_empty() && self.hangup.is_none() && self.precedence.is_none() {
+        if self.lanes.others().is_empty() && self.hangup.is_none() {
             return active.wake_at(now, router);
         }
         let hangup = self.hangup.as_ref().and_then(|hangup| hangup.wake_at(now));
-        let held = self.holds_read(now).then(|| now + TICK);
-        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(hangup).chain(held).min()
+        self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(hangup).min()
     }
 
     /// Returns the client's input and output buffers.
@@ -206,11 +205,9 @@ impl Relay {
     /// Reports that link `id` was lost or couldn't be opened.
     pub fn on_link_lost(&mut self, id: u64, reason: &str, now: Duration, router: &mut Router) {
         let env = &mut Env { now, router };
-        let released = self.client.buffers.to_client.len();
         for lane in self.lanes.iter_mut() {
             lane.on_link_lost(id, reason, &mut self.client, env);
         }
-        self.client.hold_for_fanout(released, &self.lanes, env.router);
     }
 
     /// Whether the relay has refused all pending requests for a shard, and will keep refusing new
@@ -293,9 +290,7 @@ impl Relay {
         let Client { buffers, reorder, .. } = &self.client;
         let to_servers = self.lanes.iter().map(|lane| lane.link.to_server.len()).sum();
         let from_servers: usize = self.lanes.iter().map(|lane| lane.link.from_server.len()).sum();
-        // Only the messages that wait for a subscription have no limit of their own.
-        let early = if self.client.multi_shard.is_gathering() { 0 } else { reorder.bytes };
-        [buffers.from_client.len(), to_servers, from_servers + early + buffers.to_client.len()]
+        [buffers.from_client.len(), to_servers, from_servers + reorder.bytes + buffers.to_client.len()]
     }
 
     /// Iterates over the unanswered requests, starting with the active lane and ending with the
@@ -322,7 +317,8 @@ impl Relay {
         loop {
             let mut is_direct = env.router.is_unsharded()
                 && self.client.inbox.is_empty()
-                && !self.client.multi_shard.is_gathering();
+                && !self.client.multi_shard.is_gathering()
+                && !self.client.changes.are_pending();
             while self.has_room()
                 && self.client.takes_replies()
                 && let Some(mut request) = self.client.intake.next(
@@ -334,14 +330,7 @@ impl Relay {
                 if !self.is_authenticated() && is_word(&request.words, 0, PROXY) {
                     request.answer(NO_AUTH);
                 }
-                let may_wait =
-                    request.kind.only_reads() && env.router.subscriptions.may_delay(&request.words);
-                if request.scope.is_wide() || may_wait {
-                    is_direct = false;
-                    if may_wait || request.subscribes() {
-                        self.note_precedence(&request, env);
-                    }
-                }
+                is_direct &= !request.scope.is_wide();
                 if is_direct {
                     self.lanes.active_mut().queue.push(request);
                     self.lanes.active_mut().on_request(&mut self.client, env);
@@ -364,13 +353,15 @@ impl Relay {
         }
     }
 
-    /// Pauses the lanes that are ahead of the next reply once the reorder buffer is full.
+    /// Pauses the lanes that are ahead of the others in confirming a subscription change, and those
+    /// that are ahead of the next reply once the reorder buffer is full.
     fn pause_early_lanes(&mut self) {
         let Client { reorder, .. } = &self.client;
         let is_next = |lane: &Lane| lane.queue.first().is_some_and(|first| first.position == reorder.next);
         let is_full = reorder.bytes >= REPLY_BYTES_MAX && self.lanes.iter().any(is_next);
         for lane in self.lanes.iter_mut() {
-            lane.is_paused = is_full && lane.queue.sent() > 0 && !is_next(lane);
+            lane.is_paused =
+                lane.held_state().is_some() || is_full && lane.queue.sent() > 0 && !is_next(lane);
         }
     }
 
@@ -386,6 +377,7 @@ impl Relay {
             self.requests().filter(|it| it.is_uncertain() && it.kind.writes() && !it.kind.blocks());
         let end = uncertain.map(|request| request.position + 1).fold(self.client.reorder.end, u64::max);
         self.lanes.iter_mut().for_each(|lane| lane.queue.truncate(end));
+        self.client.changes.truncate(end);
         self.client.inbox.truncate(end);
         self.give_up(env);
     }
@@ -396,6 +388,7 @@ impl Relay {
         for lane in self.lanes.iter_mut() {
             lane.refuse_all(&mut self.client, env);
         }
+        while self.advance_oldest_change(env) {}
         while let Some(first) = self.client.inbox.first_mut() {
             // No further shard is visited.
             first.policy = RequestPolicy::Key;

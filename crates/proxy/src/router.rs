@@ -28,7 +28,6 @@ use crate::{
     logins::Logins,
     scripts::Scripts,
     sessions::RelayId,
-    subscriptions::PendingSubscriptions,
     timing::{GRACE, HEARTBEAT_INTERVAL, STALL_TIMEOUT, TICK},
 };
 
@@ -46,7 +45,6 @@ pub struct Router {
     /// Whether the proxy needs a password. If it doesn't, neither do its clients.
     pub(crate) has_password: bool,
     pub(crate) logins: Logins,
-    pub(crate) subscriptions: PendingSubscriptions,
     /// Shard 0, stored separately to avoid a lookup, since most clusters have no other shard.
     lowest: Shard,
     others: BTreeMap<ShardId, Shard>,
@@ -104,7 +102,6 @@ impl Router {
             secret: format!("{secret:x}"),
             has_password: options.current_password().is_some(),
             logins: Logins::default(),
-            subscriptions: PendingSubscriptions::default(),
             lowest: Shard::new(options, request_timeout, seed),
             others: BTreeMap::new(),
             map_error: None,
@@ -151,9 +148,6 @@ impl Router {
         }
         let own = input.connection().map(|connection| connection.shard());
         let is_due = self.tick_at <= now;
-        if is_due {
-            self.subscriptions.forget_ended(now);
-        }
         if is_due {
             self.tick_at = now + TICK;
             self.ask_for_unknown_shards(now);

@@ -4,10 +4,10 @@ use pontoon_connection::protocol::{Notice, Role};
 
 use crate::{
     script::{NOTHING, Script, Server},
-    shards::{after_split, state, subscribed},
+    shards::{after_split, state},
 };
 
-fn with_dead_shard() -> Script {
+pub(crate) fn with_dead_shard() -> Script {
     let mut script = after_split();
     script.set(&["x"], Server::Silent);
     script.pass(5_000);
@@ -58,17 +58,6 @@ fn a_shard_gets_the_script_that_it_has_missed() {
     script.pass(500);
     script.send(2, &format!("EVALSHA {SHA} 1 foo"));
     assert_eq!(script.reply(2, "+OK"), ["x < WRITE 2 1 1 EVAL text 1 foo"]);
-}
-
-#[test]
-fn a_subscriber_is_closed_when_a_skipped_shard_returns() {
-    let mut script = with_dead_shard();
-    script.send(1, "SUBSCRIBE news");
-    script.reply(1, "+confirmed");
-    assert_eq!(script.notify(1, subscribed("a")), ["1 < +confirmed"]);
-    assert_eq!(script.pass(1_000), NOTHING);
-    script.set(&["x"], Server::Serves(Role::Leader));
-    assert_eq!(script.pass(500), ["1 is closed"]);
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! One client's use of two shards at once, as transcripts. Server a has `bar`, and x has `foo`.
 
-use pontoon_connection::protocol::{Notice, Position, ReportedState};
+use pontoon_connection::protocol::{Notice, ReportedState};
 
 use crate::{
     script::{NOTHING, Script, slots_of},
-    shards::{FOO, after_split, before_split, in_transaction, moved, state, subscribed},
+    shards::{FOO, after_split, before_split, in_transaction, moved, state},
 };
 
 fn select_pinned(script: &mut Script, has_split: bool) {
@@ -100,22 +100,4 @@ fn a_flush_follows_its_pinned_database() {
     assert_eq!(script.notify(1, moved(9000)), ["1 -> x", "x < SELECT 2"]);
     assert_eq!(script.reply(1, "+OK;+OK"), ["x < WRITE 2 1 1 FLUSHDB"]);
     assert_eq!(script.reply(1, "+OK"), ["1 < +OK"]);
-}
-
-/// Celery 5.7 sends a task without waiting for the subscription to its result.
-#[test]
-fn a_pinned_subscriber_never_queues_behind_other_shards() {
-    let mut script = after_split();
-    select_pinned(&mut script, true);
-    script.reply_from(1, "x", "+OK");
-    assert_eq!(script.send(1, "SUBSCRIBE news;UNSUBSCRIBE old"), ["x < SUBSCRIBE news", "x < STATE"]);
-    let confirmation = "*3;$9;subscribe;$4;news;:1";
-    script.reply(1, confirmation);
-    let Notice::State(state) = subscribed("x") else { unreachable!() };
-    let state = ReportedState { requests: vec![vec!["SELECT".into(), "2".into()]], ..state };
-    let lines = script.notify(1, Notice::State(state));
-    assert_eq!(lines, ["x < UNSUBSCRIBE old", "x < STATE", "a < SUBSCRIBE news"]);
-    let unwanted = "*3\r\n$7\r\nmessage\r\n$3\r\nold\r\n$0\r\n\r\n";
-    assert_eq!(script.notify_from(1, "a", Notice::Messages(Position(5), unwanted.into())), NOTHING);
-    assert_eq!(script.reply_from(1, "a", confirmation), ["1 < *3 $9 subscribe $4 news :1"]);
 }

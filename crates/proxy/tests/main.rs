@@ -15,3 +15,4 @@ mod retries;
 mod router;
 mod script;
 mod shards;
+mod subscriptions;

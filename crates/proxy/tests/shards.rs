@@ -1,6 +1,6 @@
 //! A relay's decisions with two shards, as transcripts. Server a has `bar`, and x has `foo`.
 
-use pontoon_connection::protocol::{Cause, Changes, Notice, Position, ReportedState};
+use pontoon_connection::protocol::{Cause, Changes, Notice, ReportedState};
 
 use crate::script::{NOTHING, Script, Server, slots_of};
 
@@ -15,17 +15,8 @@ pub(crate) fn state(server: &str) -> ReportedState {
     ReportedState { slots: slots_of(server, true), ..ReportedState::default() }
 }
 
-pub(crate) fn subscribed(server: &str) -> Notice {
-    let subscriptions = Changes { is_reset: true, elements: vec![(vec!["0".into(), "news".into()], true)] };
-    Notice::State(ReportedState { subscriptions, ..state(server) })
-}
-
 pub(crate) fn in_transaction(server: &str) -> Notice {
     Notice::State(ReportedState { transaction: Some(true), ..state(server) })
-}
-
-fn message(position: u128, text: &str) -> Notice {
-    Notice::Messages(Position(position), format!("+{text}\r\n").into())
 }
 
 /// Client 1 has a link to a, and the proxy knows of no split.
@@ -326,48 +317,6 @@ fn a_split_read_keeps_the_order_of_its_keys() {
         ["1 < *3 +f +b +g", "1 < invalidate"],
         "the value is stale"
     );
-}
-
-#[test]
-fn a_subscription_is_confirmed_once_and_before_its_messages() {
-    let mut script = after_split();
-    assert_eq!(script.send(1, "SUBSCRIBE news"), ["a < SUBSCRIBE news", "a < STATE"]);
-    script.reply(1, "+confirmed");
-    assert_eq!(script.notify(1, subscribed("a")), ["x < SUBSCRIBE news", "x < STATE"]);
-    assert_eq!(script.notify_from(1, "a", message(5, "early")), NOTHING);
-    script.reply(1, "+confirmed");
-    script.notify(1, message(9, "late"));
-    assert_eq!(script.notify(1, subscribed("x")), ["1 < +confirmed", "1 < +early", "1 < +late"]);
-    assert_eq!(script.notify_from(1, "a", message(6, "next")), ["1 < +next"]);
-    script.lose_link(1);
-    assert_eq!(script.pass(5), ["1 -> x", "x < RENEW 9 0 news"]);
-}
-
-#[test]
-fn a_subscriber_receives_a_new_shards_messages_from_the_start() {
-    let mut script = before_split();
-    script.send(1, "SUBSCRIBE news");
-    script.reply(1, "+confirmed");
-    script.notify(1, message(5, "old"));
-    let Notice::State(state) = subscribed("a") else { unreachable!() };
-    script.notify(1, Notice::State(ReportedState { slots: slots_of("a", false), ..state }));
-    script.has_split = true;
-    assert_eq!(script.pass(200), ["1 -> x", "x < RENEW 0 0 news"]);
-    assert_eq!(script.reply_from(1, "x", "+OK"), NOTHING);
-    assert_eq!(script.reply_from(1, "x", "-ERR missed"), ["1 is closed"]);
-}
-
-#[test]
-fn a_split_during_a_subscription_leaves_no_gap() {
-    let mut script = before_split();
-    script.send(1, "SUBSCRIBE news");
-    script.has_split = true;
-    script.pass(200);
-    script.reply(1, "+confirmed");
-    script.notify(1, message(5, "old"));
-    let Notice::State(state) = subscribed("a") else { unreachable!() };
-    let lines = script.notify(1, Notice::State(ReportedState { slots: slots_of("a", false), ..state }));
-    assert_eq!(lines, ["1 < +confirmed", "1 < +old", "1 -> x", "x < RENEW 0 0 news"]);
 }
 
 #[test]

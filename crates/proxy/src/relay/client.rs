@@ -18,6 +18,7 @@ use super::{
     redirect::Redirect,
     reorder::{INVALIDATE_ALL, Reorder, joined},
     request::PendingRequest,
+    subscriptions::Changes,
 };
 use crate::{RelayId, Router, scripts::Scripts};
 
@@ -48,6 +49,7 @@ pub(super) struct Client {
     pub(super) reorder: Reorder,
     pub(super) context: Context,
     pub(super) multi_shard: MultiShard,
+    pub(super) changes: Changes,
     /// The scripts that this client sent with `EVAL`. A script is recorded before any server has
     /// checked it, so other clients must not see it.
     pub(super) scripts: Scripts,
@@ -73,6 +75,7 @@ impl Client {
             reorder: Reorder::default(),
             context: Context::new(id),
             multi_shard: MultiShard::new(),
+            changes: Changes::default(),
             scripts: Scripts::default(),
             lifecycle: Lifecycle::OPEN,
             login: Login::Missing,
@@ -100,7 +103,6 @@ impl Client {
         requests
             + self.buffers.to_client.len()
             + self.reorder.bytes
-            + self.multi_shard.held_bytes()
             + self.context.bytes()
             + self.scripts.bytes()
     }
@@ -116,6 +118,7 @@ impl Client {
         match request.scope {
             Scope::Every(policy) => self.on_visit(request.take(), policy, joined(replies), env),
             Scope::Part(index) => self.on_part(request, index, replies[0].clone()),
+            Scope::Copy => self.changes.on_copy_ended(request, &replies[0], env.router),
             _ if is_error(&replies[0])
                 && let Some(advised) = advise_split(&replies[0], &request.words) =>
             {

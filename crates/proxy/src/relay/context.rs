@@ -11,7 +11,6 @@ use pontoon_connection::{
     protocol::{Changes, PROXY, Position, ReportedState},
 };
 use pontoon_kv::{
-    Topic,
     acl::DEFAULT_USER,
     mutants::{Mutant, planted},
 };
@@ -138,10 +137,6 @@ impl Context {
 
     pub(super) fn is_subscriber(&self) -> bool {
         !self.subscriptions.elements.is_empty()
-    }
-
-    pub(super) fn subscribes_to(&self, topic: Topic, name: Bytes) -> bool {
-        self.subscriptions.elements.contains(&vec![(topic as u8).to_string().into(), name])
     }
 
     /// Whether the client gets pushes, and so needs links while it has no requests.

@@ -222,14 +222,14 @@ impl Lane {
         keeps_pushes && self.needs_link(client) && self.queue.in_flight().all(PendingRequest::is_retryable)
     }
 
-    /// Whether the context and the cursor describe all pushes that the link would deliver. A change
-    /// on another lane ends that, because the link isn't ready until it has confirmed the change.
+    /// Whether the context and the cursor describe all pushes that the link would deliver.
     fn may_resume_subscriptions(&self, client: &Client) -> bool {
         client.context.is_subscriber()
             && !(client.context.has_cache || client.context.has_redirect)
             && matches!(self.cursor, Cursor::At(_))
             && self.link.state.is_ready()
             && !client.multi_shard.is_gathering()
+            && !client.changes.are_pending()
     }
 
     /// Returns a better route, if the client wouldn't notice the switch. Most clients switch before

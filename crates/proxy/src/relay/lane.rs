@@ -62,8 +62,6 @@ pub(super) struct Lane {
 pub(super) enum Cursor {
     /// The shard was created after the client subscribed, so all of its messages are wanted.
     FromStart,
-    /// The subscriptions start when a server receives them, and that position isn't known yet.
-    Unconfirmed,
     /// The subscriber has the messages up to this position.
     At(Position),
     /// The shard has missed a subscription.
@@ -183,8 +181,8 @@ impl Lane {
     }
 
     pub(super) fn needs_link(&self, client: &Client) -> bool {
-        // The context lacks the subscriptions that an unconfirmed lane must renew.
-        !client.multi_shard.is_unconfirmed(self.shard)
+        // A link would be restored from a context that still lacks the skipped change.
+        !client.changes.oldest_has_skipped(self.shard)
             && self.cursor != Cursor::Missed
             && (!self.queue.is_empty() || client.context.listens() && !client.lifecycle.is_closing())
     }
@@ -207,7 +205,6 @@ impl Lane {
     pub(super) fn restoring_requests(&self, client: &Client, router: &Router) -> Vec<Vec<Bytes>> {
         let shared = client.context.requests(match self.cursor {
             Cursor::FromStart | Cursor::Missed => Position::ORIGIN,
-            Cursor::Unconfirmed => Position::PRESENT,
             Cursor::At(position) => position,
         });
         shared.chain(self.transaction_requests(client, router)).collect()
@@ -242,10 +239,6 @@ impl Lane {
 
     /// Gives up the link. The next one gets all unanswered requests again.
     pub(super) fn drop_link(&mut self, client: &mut Client, now: Duration, in_flight: InFlight) {
-        // The link has subscribed, but never reported its position.
-        if self.cursor == Cursor::Unconfirmed && self.link.state.is_ready() {
-            self.cursor = Cursor::Missed;
-        }
         if self.link.close(now) {
             client.invalidate_cache();
         }

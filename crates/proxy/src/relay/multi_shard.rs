@@ -1,7 +1,6 @@
 //! A client's work that spans several shards: [`gather`] combines their replies to one request, and
-//! [`fanout`] spreads a subscription change. Other context changes are replayed on each link.
+//! context changes are replayed on each link.
 
-mod fanout;
 mod gather;
 
 use std::{
@@ -12,18 +11,14 @@ use std::{
 use bytes::Bytes;
 use pontoon_resp::cluster::ShardId;
 
-pub(super) use self::fanout::wanted_messages;
-use self::{
-    fanout::Fanout,
-    gather::{Gather, Parts},
-};
+use self::gather::{Gather, Parts};
 
 /// The state that coordinates a client's lanes.
 ///
 /// Invariants:
 ///
 /// - While `gather` is set, no other request is in flight.
-/// - The reorder buffer's size includes the replies and messages in `gather` and `parts`.
+/// - The reorder buffer's size includes the replies in `gather` and `parts`.
 #[derive(Debug)]
 pub(super) struct MultiShard {
     /// The shards that have lanes.
@@ -32,8 +27,6 @@ pub(super) struct MultiShard {
     gather: Option<Box<Gather>>,
     /// The commands that are split by slots, by their positions.
     parts: BTreeMap<u64, Parts>,
-    /// Set while the client's output waits for the other shards to apply a subscription change.
-    fanout: Option<Box<Fanout>>,
     /// The requests that have changed the context on one link, and not yet on the others.
     unshared: Vec<Vec<Bytes>>,
 }
@@ -44,7 +37,6 @@ impl MultiShard {
             shards: BTreeSet::from([ShardId::default()]),
             gather: None,
             parts: BTreeMap::new(),
-            fanout: None,
             unshared: Vec::new(),
         }
     }
@@ -52,6 +44,10 @@ impl MultiShard {
     /// Records that the client has a lane for this shard.
     pub(super) fn add_lane(&mut self, shard: ShardId) {
         self.shards.insert(shard);
+    }
+
+    pub(super) fn has_lane(&self, shard: ShardId) -> bool {
+        self.shards.contains(&shard)
     }
 
     pub(super) fn lane_count(&self) -> usize {

@@ -127,7 +127,6 @@ impl Pipelines {
                     && let Some(pipeline) =
                         self.all.iter_mut().find(|it| it.id() == pass.pipeline && it.is_ready())
                     && let Some(words) = shareable_read(&buffers.from_client)
-                    && !router.subscriptions.may_delay(&words)
                 {
                     let number = pipeline.send(seat, &words, now, router);
                     let request = mem::take(&mut buffers.from_client);

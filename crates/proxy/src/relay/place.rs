@@ -13,12 +13,15 @@ use super::{merge, request::PendingRequest};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
     One,
-    /// The request visits the shards one after another, in the order of their slots.
+    /// The request visits the shards one after another, in the order of their slots. A subscription
+    /// change instead becomes one [`Scope::Copy`] for each shard.
     Every(ResponsePolicy),
     /// The request becomes one [`Scope::Part`] for each of its slots.
     Slots(ResponsePolicy),
     /// The part with this index.
     Part(u16),
+    /// One shard's copy of a [subscription change](super::subscriptions).
+    Copy,
 }
 
 /// The shard for the next attempt of a request.

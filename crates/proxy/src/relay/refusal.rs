@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::registry::RequestPolicy;
+use pontoon_resp::cluster::ShardId;
 
 use super::{
     Env,
@@ -25,8 +26,8 @@ impl Lane {
     /// Ends the requests that only this shard can answer, and refuses further ones for now.
     #[cold]
     pub(super) fn give_up(&mut self, client: &mut Client, env: &mut Env) {
-        self.refusal = Some(self.error(env));
-        if env.router.is_unsharded() {
+        self.refusal = Some(unavailable(self.shard, env));
+        if env.router.is_unsharded() || self.has_subscription_change() {
             return self.refuse_all(client, env);
         }
         self.drop_link(client, env.now, InFlight::MayHaveRun);
@@ -44,7 +45,7 @@ impl Lane {
     }
 
     fn refuse(&mut self, count: usize, client: &mut Client, env: &mut Env) {
-        let refusal = self.refusal.clone().unwrap_or_else(|| self.error(env));
+        let refusal = self.refusal.clone().unwrap_or_else(|| unavailable(self.shard, env));
         let last_unknown = self.queue.unsent()[..count].iter().rposition(PendingRequest::may_be_executed);
         if self.session.has_writes_in_flight()
             && self.numbered(client).any(|request| request.may_be_executed())
@@ -98,16 +99,15 @@ impl Lane {
             _ => {}
         }
     }
+}
 
-    fn error(&self, env: &Env) -> Bytes {
-        let reason = env
-            .router
-            .problem_of(env.router.shard(self.shard), env.now)
-            .or_else(|| env.router.problem(env.now));
-        let reason = reason.unwrap_or_else(|| "no server responded in time".to_string());
-        Bytes::from(format!(
-            "-NOREPLICAS not executed: the proxy can't serve the request ({}); try again, or run `pontoon status`\r\n",
-            reason.replace(['\r', '\n'], " ")
-        ))
-    }
+/// The error for a request that the proxy has given up on, and that wasn't executed.
+pub(super) fn unavailable(shard: ShardId, env: &Env) -> Bytes {
+    let reason =
+        env.router.problem_of(env.router.shard(shard), env.now).or_else(|| env.router.problem(env.now));
+    let reason = reason.unwrap_or_else(|| "no server responded in time".to_string());
+    Bytes::from(format!(
+        "-NOREPLICAS not executed: the proxy can't serve the request ({}); try again, or run `pontoon status`\r\n",
+        reason.replace(['\r', '\n'], " ")
+    ))
 }

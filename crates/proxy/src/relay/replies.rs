@@ -14,7 +14,6 @@ use super::{
     context::QUEUED,
     lane::{Cursor, Lane},
     link::{Deferred, Received, State},
-    multi_shard::wanted_messages,
     place::{Scope, is_word},
     queue::InFlight,
     request::{Kind, PendingRequest, Progress},
@@ -32,6 +31,7 @@ impl Lane {
             return;
         }
         while !self.withholds_pop(client)
+            && self.held_state().is_none()
             && let Some(received) = self.link.receive(env)
         {
             match received {
@@ -105,11 +105,8 @@ impl Lane {
                 self.deferred().messages.push(messages);
                 self.deferred().position = Some(position);
             }
-            Notice::Messages(position, mut messages) => {
-                if client.multi_shard.is_fanning_out() && !self.link.state.is_ready() {
-                    messages = wanted_messages(&messages, &client.context);
-                }
-                client.pass_messages(self.shard, messages);
+            Notice::Messages(position, messages) => {
+                client.buffers.to_client.extend_from_slice(&messages);
                 self.cursor = Cursor::At(position);
             }
             Notice::Invalidation(push) if is_deferring => self.deferred().invalidations.push(push),
@@ -124,7 +121,7 @@ impl Lane {
                 self.drop_link(client, env.now, InFlight::MayHaveRun);
             }
             Notice::Killed | Notice::Evicted => {
-                if is_deferring {
+                if is_deferring && !self.has_subscription_change() {
                     self.finish_deferred(client, env);
                 }
                 self.disconnect(client, env.now);
@@ -156,6 +153,10 @@ impl Lane {
     fn on_state(&mut self, mut state: ReportedState, client: &mut Client, env: &mut Env) {
         env.router.on_last_slot(self.shard, state.slots.last);
         let first = self.queue.first().expect("a reply has a request");
+        if first.scope == Scope::Copy {
+            self.deferred().state = Some(Box::new(state));
+            return;
+        }
         match first.login() {
             Some(login) if state.login.is_some() => env.router.logins.insert(login),
             Some(login) => env.router.logins.remove(login),
@@ -171,11 +172,7 @@ impl Lane {
             return self.finish_deferred(client, env);
         }
         let is_reset = is_word(&first.words, 0, "reset");
-        let is_subscription = first.is_subscription();
-        let words = (client.multi_shard.lane_count() > 1 && !is_subscription).then(|| first.words.clone());
-        if is_subscription && !env.router.is_unsharded() {
-            client.multi_shard.begin_fanout(&self.deferred().replies, state.slots, &client.context);
-        }
+        let words = (client.multi_shard.lane_count() > 1).then(|| first.words.clone());
         self.finish_deferred(client, env);
         self.transaction.on_state(&mut state);
         let has_changed = client.context.on_state(state) || is_reset;
@@ -302,18 +299,18 @@ impl Lane {
         }
     }
 
-    fn deferred(&mut self) -> &mut Deferred {
+    pub(super) fn deferred(&mut self) -> &mut Deferred {
         let State::Ready { deferred, .. } = &mut self.link.state else {
             unreachable!("only a ready link has requests")
         };
         deferred
     }
 
-    fn finish_deferred(&mut self, client: &mut Client, env: &mut Env) {
-        let Deferred { replies, messages, invalidations, position } = mem::take(self.deferred());
+    pub(super) fn finish_deferred(&mut self, client: &mut Client, env: &mut Env) {
+        let Deferred { replies, messages, invalidations, position, .. } = mem::take(self.deferred());
         self.cursor = position.map_or(self.cursor, Cursor::At);
         self.finish(&replies, client, env);
-        messages.into_iter().for_each(|messages| client.pass_messages(self.shard, messages));
+        messages.iter().for_each(|messages| client.buffers.to_client.extend_from_slice(messages));
         invalidations.into_iter().for_each(|push| client.pass_invalidation(push));
     }
 

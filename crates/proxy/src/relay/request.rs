@@ -193,6 +193,10 @@ impl PendingRequest {
         self.is_subscription() && !self.words[0].to_ascii_lowercase().ends_with(b"unsubscribe")
     }
 
+    pub(super) fn is_ping(&self) -> bool {
+        self.kind == Kind::OfServer && is_word(&self.words, 0, "ping")
+    }
+
     /// Whether the request is safe to retry. Servers refuse retries of administrative commands.
     pub(super) fn is_retryable(&self) -> bool {
         let is_any = |at, names: &[&str]| names.iter().any(|name| is_word(&self.words, at, name));

@@ -5,10 +5,10 @@
 //! - All other requests are **exclusive**, because they change the connection state, block, or have
 //!   no known slot. They run on the **active** lane while the other lanes are empty. Watched keys
 //!   and an open transaction follow the active lane.
+//! - A [subscription change](super::subscriptions) goes to all lanes. Only further changes and
+//!   `PING` may be in the lanes at the same time.
 //! - After a split, the lanes drain before the new shard gets a request, so that nothing can
 //!   overtake an earlier request that the old shard redirects.
-
-use std::time::Duration;
 
 use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
 use pontoon_resp::cluster::{ShardId, Slot};
@@ -50,29 +50,14 @@ impl Relay {
         }
     }
 
-    /// Registers a subscription, or a read that may have to wait for [one](crate::subscriptions).
-    #[cold]
-    pub(super) fn note_precedence(&mut self, request: &PendingRequest, env: &mut Env) {
-        let (pending, login) = (&mut env.router.subscriptions, self.client.context.login_digest());
-        let own = self.precedence.get_or_insert_default();
-        if request.subscribes() {
-            own.subscriptions.push_back((request.position, pending.add(&request.words[1..], login, env.now)));
-        } else {
-            own.read = pending.delay(&request.words, login, env.now).map(|wait| (request.position, wait));
-        }
-    }
-
-    /// Whether a read is waiting for a subscription. It doesn't hold up the rest of a pipeline.
-    pub(super) fn holds_read(&self, now: Duration) -> bool {
-        let Some((position, wait)) = self.precedence.as_ref().and_then(|own| own.read.as_ref()) else {
-            return false;
-        };
-        !wait.is_over(now) && self.client.inbox.iter().map(|request| request.position).eq([*position])
-    }
-
     fn steer_first(&mut self, env: &mut Env) -> bool {
-        if self.holds_read(env.now) {
-            return false;
+        if self.first_unassigned().is_subscription() && self.may_begin_change() {
+            self.begin_change(env);
+            self.mode = Mode::Exclusive;
+            return true;
+        }
+        if self.client.changes.are_pending() {
+            return self.steer_behind_changes(env);
         }
         let (is_drained, independent) =
             (self.is_drained(), Mode::Independent { shards: env.router.shard_count() });
@@ -86,7 +71,7 @@ impl Relay {
         }
         let pin = env.router.pins.get(self.client.context.database);
         if is_drained || self.mode == independent {
-            self.settle_scope(is_drained && self.transaction().is_open(), pin, env.router);
+            self.settle_scope(is_drained && self.transaction().is_open(), pin);
         }
         if self.mode == independent
             && let Some((place, count)) = self.independent_requests(pin)
@@ -119,6 +104,25 @@ impl Relay {
         true
     }
 
+    /// Whether a subscription change may go to the lanes now. In a transaction, it's an ordinary
+    /// request, which the server refuses.
+    fn may_begin_change(&self) -> bool {
+        let has_only_pings = |lane: &Lane| lane.queue.iter().all(PendingRequest::is_ping);
+        self.client.changes.are_pending()
+            || self.lanes.iter().all(has_only_pings) && !self.transaction().is_open()
+    }
+
+    /// Lets a `PING` follow the pending subscription changes. Libraries send it as a health check
+    /// between their changes, which would otherwise wait for a commit each.
+    fn steer_behind_changes(&mut self, env: &mut Env) -> bool {
+        if !self.first_unassigned().is_ping() {
+            return false;
+        }
+        let available = self.lanes.iter().find(|lane| !env.router.shard(lane.shard).is_down());
+        self.assign_first(available.unwrap_or(self.lanes.active()).shard, env);
+        true
+    }
+
     fn first_unassigned(&self) -> &PendingRequest {
         self.client.inbox.first().expect("the inbox has a request")
     }
@@ -129,21 +133,15 @@ impl Relay {
     }
 
     /// Decides whether the first request really concerns several shards or slots.
-    fn settle_scope(&mut self, is_in_transaction: bool, pin: Option<Slot>, router: &Router) {
+    fn settle_scope(&mut self, is_in_transaction: bool, pin: Option<Slot>) {
         let first = self.client.inbox.first_mut().expect("the inbox has a request");
         let is_of_database = matches!(
             first.policy,
             RequestPolicy::MultiShard(_) | RequestPolicy::AllShards(Reach::Database, _)
         );
-        let is_up = |pin| router.owner(pin).is_some_and(|owner| !router.shard(owner).is_down());
         match first.scope {
             scope if !scope.is_wide() || self.client.multi_shard.is_gathering() => {}
             _ if is_in_transaction || is_of_database && pin.is_some() => first.narrow(),
-            // The other shards follow in a fan-out.
-            _ if first.is_subscription() && pin.is_some_and(is_up) => {
-                first.narrow();
-                first.slot = pin;
-            }
             Scope::Slots(policy) => self.client.split_first(policy),
             _ => {}
         }
@@ -230,10 +228,14 @@ impl Relay {
 
     /// Moves the inbox's first request to the lane of a shard.
     fn assign_first(&mut self, shard: ShardId, env: &mut Env) {
+        let request = self.client.inbox.pop();
+        self.assign(request, shard, env);
+    }
+
+    pub(super) fn assign(&mut self, mut request: PendingRequest, shard: ShardId, env: &mut Env) {
         self.client.multi_shard.add_lane(shard);
         let lane = self.lanes.entry(shard);
         let client = &mut self.client;
-        let mut request = client.inbox.pop();
         request.shard = shard;
         if let Scope::Every(_) = request.scope {
             client.multi_shard.begin_visit();
@@ -244,11 +246,7 @@ impl Relay {
             lane.replace_transaction(*transaction, client, env);
         }
         if lane.queue.is_empty() {
-            // Waiting for a subscription counts toward a read's timeout.
-            let held = self.precedence.as_ref().and_then(|own| own.read.as_ref());
-            if held.is_none_or(|(position, _)| *position != request.position) {
-                lane.deadline.on_reply(env.now);
-            }
+            lane.deadline.on_reply(env.now);
             if env.router.shard(shard).is_dead() && lane.refusal.is_none() && !lane.waits_for_data(&request) {
                 lane.give_up(client, env);
             }
@@ -258,7 +256,14 @@ impl Relay {
         lane.skip_visit_if_down(client, env);
     }
 
-    fn add_missing_lanes(&mut self, router: &Router) {
+    /// Adds a lane for each known shard, unless a subscription change is pending. The change's
+    /// confirmations then reveal the new shards.
+    pub(super) fn add_missing_lanes(&mut self, router: &Router) {
+        if self.client.changes.are_pending() || self.client.multi_shard.lane_count() == router.shard_count() {
+            return;
+        }
+        // No server tracks the keys that have moved to a new shard.
+        self.client.invalidate_cache();
         for shard in router.shards() {
             self.client.multi_shard.add_lane(shard.id());
             self.lanes.entry(shard.id());
@@ -279,13 +284,10 @@ impl Relay {
 
     /// Processes input on the inactive lanes, and updates all lanes after context or shard changes.
     pub(super) fn review_lanes(&mut self, env: &mut Env) {
-        if self.client.context.listens() && self.client.multi_shard.lane_count() < env.router.shard_count() {
+        if self.client.context.listens() {
             self.add_missing_lanes(env.router);
-            // No server tracks the keys that have moved to a new shard.
-            self.client.invalidate_cache();
         }
         let Relay { lanes, client, mode, .. } = self;
-        client.multi_shard.fan_out(lanes.others_mut(), env);
         lanes.others_mut().iter_mut().for_each(|lane| lane.receive(client, env));
         // An independent transaction changes no context, but may bring its first report.
         let unshared = client.multi_shard.take_unshared();
@@ -309,7 +311,7 @@ impl Relay {
             lane.skip_visit_if_down(client, env);
             let shard = env.router.shard(lane.shard);
             if lane.cursor == Cursor::Missed
-                && !client.multi_shard.is_gathering()
+                && !client.changes.are_pending()
                 && !client.context.is_subscriber()
             {
                 lane.cursor = Cursor::FromStart;
@@ -335,12 +337,14 @@ impl Relay {
 
     /// Authenticates the client on every shard up front, because its password may change later.
     pub(super) fn spread_login(&mut self, env: &mut Env) {
-        if !self.has_used_keys || !self.client.context.has_login() || self.client.multi_shard.is_gathering() {
+        if !self.has_used_keys
+            || !self.client.context.has_login()
+            || self.client.multi_shard.is_gathering()
+            || self.client.changes.are_pending()
+        {
             return;
         }
-        if self.client.multi_shard.lane_count() < env.router.shard_count() {
-            self.add_missing_lanes(env.router);
-        }
+        self.add_missing_lanes(env.router);
         for lane in self.lanes.others_mut() {
             if matches!(lane.link.state, State::Down(None)) && !env.router.shard(lane.shard).is_down() {
                 lane.open(&self.client, env);
@@ -354,14 +358,12 @@ impl Lane {
         request.kind.blocks() && !self.transaction.is_open()
     }
 
-    /// Lets a request such as `INFO` skip this shard while it is down. Subscriptions wait longer,
-    /// because a subscriber that skipped a shard is disconnected when the shard returns.
+    /// Lets a request such as `INFO` skip this shard while it is down.
     fn skip_visit_if_down(&mut self, client: &mut Client, env: &mut Env) {
         if env.router.shard(self.shard).is_down()
             && let Some(first) = self.queue.first()
             && first.scope.is_wide()
             && matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
-            && !first.is_subscription()
             && env.router.shards().any(|shard| !shard.is_down())
         {
             self.refuse_all(client, env);
@@ -371,6 +373,7 @@ impl Lane {
     fn may_use_any_shard(&self, first: &PendingRequest, pin: Option<Slot>) -> bool {
         let has_exec = || self.queue.iter().any(|request| matches!(request.kind, Kind::Exec { .. }));
         first.seq.is_none()
+            && !self.has_subscription_change()
             && !matches!(Place::of(first, pin), Place::Slot(_))
             && !(matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec())
     }

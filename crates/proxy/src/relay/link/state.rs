@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pontoon_clerk::machine::Endpoint;
-use pontoon_connection::protocol::Position;
+use pontoon_connection::protocol::{Position, ReportedState};
 use pontoon_kv::NodeId;
 use pontoon_resp::FrameParser;
 
@@ -80,6 +80,8 @@ pub(in crate::relay) struct Deferred {
     pub(in crate::relay) invalidations: Vec<Bytes>,
     /// The position of a subscriber after these messages.
     pub(in crate::relay) position: Option<Position>,
+    /// The report, while other lanes have yet to confirm the same subscription change.
+    pub(in crate::relay) state: Option<Box<ReportedState>>,
 }
 
 impl State {

@@ -30,10 +30,6 @@ pub(super) struct Gather {
     pieces: Vec<Piece>,
     /// Errors from unavailable shards that the request may skip.
     skipped: Vec<Piece>,
-    /// The shards below this slot have changed the client's subscriptions.
-    unconfirmed_end: Slot,
-    /// Pushes that must follow the reply.
-    held: Vec<Bytes>,
     /// The connection state reported by the latest shard, applied once all shards have replied.
     state: Option<ReportedState>,
 }
@@ -65,11 +61,6 @@ impl MultiShard {
         self.gather.as_ref().is_some_and(|gather| gather.has_begun())
     }
 
-    /// Whether a shard has changed the subscriptions, and the client has no confirmation yet.
-    pub(in crate::relay) fn is_unconfirmed(&self, shard: ShardId) -> bool {
-        self.gather.as_ref().is_some_and(|gather| gather.is_unconfirmed(shard))
-    }
-
     /// Keeps a shard's report of the connection state until all shards have replied.
     pub(in crate::relay) fn hold_state(&mut self, state: ReportedState) {
         self.gather.as_mut().expect("a request is visiting the shards").state = Some(state);
@@ -79,10 +70,6 @@ impl MultiShard {
 impl Gather {
     fn has_begun(&self) -> bool {
         !self.pieces.is_empty() || !self.skipped.is_empty()
-    }
-
-    fn is_unconfirmed(&self, shard: ShardId) -> bool {
-        shard.0 < self.unconfirmed_end
     }
 
     fn reply(&self, policy: ResponsePolicy, words: &[Bytes], now: Duration) -> Bytes {
@@ -114,17 +101,6 @@ impl Gather {
 }
 
 impl Client {
-    /// Passes on a shard's messages, but not before the confirmation of their subscription.
-    pub(in crate::relay) fn pass_messages(&mut self, shard: ShardId, messages: Bytes) {
-        match &mut self.multi_shard.gather {
-            Some(gather) if gather.is_unconfirmed(shard) && !messages.is_empty() => {
-                self.reorder.bytes += messages.len();
-                gather.held.push(messages);
-            }
-            _ => self.buffers.to_client.extend_from_slice(&messages),
-        }
-    }
-
     /// Replaces the inbox's first request by one for each of its slots.
     pub(in crate::relay) fn split_first(&mut self, policy: ResponsePolicy) {
         let PendingRequest { position, words, kind, received_at, wants_reply, .. } = self.inbox.pop();
@@ -171,15 +147,8 @@ impl Client {
         let is_skipped = is_own
             && matches!(request.policy, RequestPolicy::AllShards(Reach::Serving, _))
             && owner.is_some_and(|owner| owner.id() == request.shard && owner.is_down());
-        let mut next = match (policy, &gather.state) {
-            // A shard that has split off since is renewed from its origin, unless it has a lane.
-            (ResponsePolicy::Subscription, Some(state)) if !is_own => {
-                let lanes = self.multi_shard.shards.iter().map(|shard| shard.0).filter(|first| *first > slot);
-                lanes.chain(state.slots.last.next()).min()
-            }
-            // A server's own command has no range. It reaches all shards known after its reply.
-            _ => last.unwrap_or(env.router.shard(request.shard).slots.last).next(),
-        };
+        // A server's own command has no range. It reaches all shards known after its reply.
+        let mut next = last.unwrap_or(env.router.shard(request.shard).slots.last).next();
         match policy {
             _ if is_skipped => {}
             _ if is_own => next = None,
@@ -196,9 +165,6 @@ impl Client {
         let piece = self.piece(&request, owner.map_or(ShardId(slot), |owner| owner.id()), reply);
         if is_skipped { &mut gather.skipped } else { &mut gather.pieces }.push(piece);
         let Some(next) = next else { return self.end_gather(*gather, &request, policy, env) };
-        if policy == ResponsePolicy::Subscription {
-            gather.unconfirmed_end = next;
-        }
         self.multi_shard.gather = Some(gather);
         (request.kind, _) = Kind::of(&request.words);
         self.inbox.push_first(request.for_slot(next));
@@ -236,21 +202,11 @@ impl Client {
         env: &mut Env,
     ) {
         let reply = gather.reply(policy, &request.words, env.now);
-        let pieces = || gather.pieces.iter().chain(&gather.skipped);
-        self.reorder.bytes -=
-            pieces().map(|piece| &piece.reply).chain(&gather.held).map(Bytes::len).sum::<usize>();
+        let pieces = gather.pieces.iter().chain(&gather.skipped);
+        self.reorder.bytes -= pieces.map(|piece| piece.reply.len()).sum::<usize>();
         self.reply(request, std::slice::from_ref(&reply));
         if !is_error(&reply) {
             self.note_scripts(&request.words, &gather, env.router);
-        } else if policy == ResponsePolicy::Subscription
-            && (gather.pieces.len() > 1 || request.kind == Kind::Own)
-        {
-            // The shards may disagree about the client's subscriptions.
-            self.lifecycle.close();
-            return self.inbox.truncate(0);
-        }
-        for push in gather.held {
-            self.buffers.to_client.extend_from_slice(&push);
         }
         if let Some(state) = gather.state {
             self.context.on_state(state);
