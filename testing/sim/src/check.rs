@@ -18,6 +18,7 @@ mod one_owner;
 mod program_order;
 mod slot_order;
 mod state_machine_safety;
+mod subscriber;
 mod time_to_live;
 
 use std::{collections::BTreeMap, fmt};
@@ -42,6 +43,7 @@ pub(crate) use message_order::MessageOrder;
 pub(crate) use one_owner::{check_bootstrap, check_cluster_ids, check_new_server, check_ranges};
 pub(crate) use program_order::ProgramOrder;
 pub(crate) use slot_order::{CounterRequest, SlotOrder};
+pub(crate) use subscriber::{Change, Subscriber};
 pub use time_to_live::check_time_to_live;
 
 /// A property that a run has violated.

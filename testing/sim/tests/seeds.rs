@@ -47,7 +47,6 @@ fn some_seeds_pass_with_a_proxy() {
         "evicted links",
         "paused relays",
         "redirected invalidations",
-        "ended subscriptions",
         "shared reads",
         "clients without a login",
         "large reads between writes",
@@ -111,6 +110,7 @@ fn run_applications(seeds: u64, change: fn(Scenario) -> Scenario, flag: &str) ->
         "ordered replies in pipelines",
         "jobs for blocked workers",
         "messages for subscribers",
+        "pipelined subscription changes",
         "invalidations of caches",
     ] {
         assert!(total.get(checked) > scaled(1_000), "too few {checked}:\n{total}");

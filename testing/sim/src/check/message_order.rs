@@ -1,5 +1,6 @@
 //! Subscriptions: a subscriber gets the messages of a channel in the order of each shard's log,
-//! without gaps or duplicates. It gets no message that was acknowledged before it subscribed.
+//! without gaps or duplicates. It gets no message that was acknowledged before it subscribed,
+//! and every message that is published after the confirmation.
 
 use std::collections::BTreeMap;
 
@@ -20,8 +21,16 @@ pub(crate) struct MessageOrder {
     firsts: BTreeMap<ShardId, usize>,
     /// The latest position that has been acknowledged to its publisher.
     latest: usize,
-    /// For each subscription: the latest position at its request, and its messages.
-    subscriptions: Vec<(usize, Vec<Bytes>)>,
+    subscriptions: Vec<Subscription>,
+}
+
+#[derive(Debug)]
+struct Subscription {
+    /// The latest acknowledged position when the subscription was requested.
+    acknowledged: usize,
+    /// The latest position when the subscription was confirmed.
+    executed: usize,
+    texts: Vec<Bytes>,
 }
 
 impl MessageOrder {
@@ -38,22 +47,38 @@ impl MessageOrder {
         Ok(())
     }
 
-    /// Records the request for a subscription, and returns the subscription's number.
-    pub(crate) fn on_subscribe(&mut self) -> usize {
-        self.subscriptions.push((self.latest, Vec::new()));
+    /// The position of the latest acknowledged message, for [`on_subscribed`](Self::on_subscribed).
+    pub(crate) fn acknowledged(&self) -> usize {
+        self.latest
+    }
+
+    /// Records the confirmation of a subscription that was requested after the message at
+    /// `acknowledged`. Returns the subscription's number.
+    pub(crate) fn on_subscribed(&mut self, acknowledged: usize) -> usize {
+        self.subscriptions.push(Subscription {
+            acknowledged,
+            executed: self.executed.len(),
+            texts: Vec::new(),
+        });
         self.subscriptions.len() - 1
     }
 
     pub(crate) fn on_message(&mut self, subscription: usize, text: Bytes) {
-        self.subscriptions[subscription].1.push(text);
+        self.subscriptions[subscription].texts.push(text);
     }
 
     /// Checks all subscriptions, at the end of a run.
     pub(crate) fn check(&self) -> Result<(), Violation> {
-        for (latest, texts) in &self.subscriptions {
+        for Subscription { acknowledged, executed, texts } in &self.subscriptions {
             let places = texts.iter().map(|text| self.place(text)).collect::<Result<Vec<_>, _>>()?;
             let Some(&(shard, first)) = places.iter().min_by_key(|(_, position)| position) else { continue };
-            ensure!(first > *latest, PROPERTY, "message {first} comes for a request after {latest}");
+            ensure!(
+                first > *acknowledged,
+                PROPERTY,
+                "message {first} comes for a request after {acknowledged}"
+            );
+            let is_in_time = first <= executed + 1 || first == self.firsts[&shard];
+            ensure!(is_in_time, PROPERTY, "message {first} is the first after a confirmation at {executed}");
             // A child's messages may overtake its parent's, but none may be missing.
             let mut next = self.firsts.clone();
             next.insert(shard, first);

@@ -25,8 +25,8 @@ use super::{
 };
 use crate::{
     check::{
-        CacheRequest, CounterRequest, FreshCache, JobDelivery, MessageOrder, ProgramOrder, Queue, SlotOrder,
-        Violation, ensure,
+        CacheRequest, Change, CounterRequest, FreshCache, JobDelivery, MessageOrder, ProgramOrder, Queue,
+        SlotOrder, Subscriber, Violation, ensure,
     },
     command::words,
     history::Outcome,
@@ -73,8 +73,7 @@ struct Application {
     expected: VecDeque<Expected>,
     order: ProgramOrder,
     counters: SlotOrder,
-    /// The number of the subscription on this connection, if the application has asked for one.
-    subscription: Option<usize>,
+    subscriber: Subscriber,
     /// The cache of this connection, if the application has turned tracking on.
     cache: Option<FreshCache>,
     /// Whether the next tick follows a `WATCH`.
@@ -93,8 +92,9 @@ enum Role {
     Worker,
     /// Makes an awaited key a list, then a string, and removes it. The number counts its requests.
     TypeChanger(usize),
-    /// Subscribes to the messages of ticks, by name or by pattern, and sometimes unsubscribes.
-    Subscriber { has_pattern: bool },
+    /// Pipelines changes of its subscriptions to ticks among other requests. It rarely does so
+    /// unless it's restless.
+    Subscriber { is_restless: bool },
     /// Sets keys that expire soon.
     Expirer,
     /// Subscribes to the keyspace notifications of expired keys.
@@ -117,8 +117,8 @@ enum Expected {
     Pushed(Bytes),
     /// The reply to the pop with this [number](JobDelivery::on_take).
     Popped(u64),
-    Subscribed,
-    Unsubscribed,
+    Confirmations(Change),
+    Pong,
     Cache(CacheRequest),
     Own(CounterRequest),
 }
@@ -140,14 +140,13 @@ impl Applications {
 
     /// The applications whose subscriptions are confirmed.
     pub(super) fn subscribers(&self) -> Vec<usize> {
-        let listens = |own: &Application| own.subscription.is_some() && own.expected.is_empty();
+        let listens = |own: &Application| !own.subscriber.is_empty() && own.expected.is_empty();
         (0..self.all.len()).filter(|id| listens(&self.all[*id])).collect()
     }
 
     /// Draws the next requests of an application.
     fn draw(&mut self, id: usize) -> Vec<(String, Expected)> {
-        let Application { role, rng, expected, subscription, watches, cache, counters, .. } =
-            &mut self.all[id];
+        let Application { role, rng, expected, subscriber, watches, cache, counters, .. } = &mut self.all[id];
         self.names += 1;
         let name = format!("name-{};", self.names);
         match role {
@@ -190,25 +189,17 @@ impl Applications {
                 let pop = (pop, Expected::Popped(self.jobs.on_take()));
                 if rng.chance(0.2) { vec![observe(rng), pop, observe(rng)] } else { vec![pop] }
             }
-            Role::Subscriber { has_pattern } if subscription.is_none() => {
-                *subscription = Some(self.messages.on_subscribe());
-                *has_pattern = rng.chance(0.3);
-                let request = if *has_pattern { "PSUBSCRIBE tick?" } else { "SUBSCRIBE ticks" };
-                vec![(request.to_string(), Expected::Subscribed)]
-            }
-            Role::Subscriber { has_pattern } if expected.is_empty() && rng.chance(0.02) => {
-                let requests = match has_pattern {
-                    true => ["PUNSUBSCRIBE", "PUNSUBSCRIBE tick?"],
-                    false => ["UNSUBSCRIBE", "UNSUBSCRIBE ticks"],
-                };
-                vec![(rng.pick(&requests).to_string(), Expected::Unsubscribed)]
+            Role::Subscriber { is_restless }
+                if subscriber.is_empty() || rng.chance(if *is_restless { 0.5 } else { 0.02 }) =>
+            {
+                (0..rng.within((1, 6))).map(|_| change_subscriptions(rng, &self.messages)).collect()
             }
             Role::Expirer => {
                 vec![(format!("PSETEX {EXPIRING}{name} {} x", rng.within((1, 500))), Expected::Any)]
             }
-            Role::KeySubscriber if subscription.is_none() => {
-                *subscription = Some(self.expiries.on_subscribe());
-                vec![(format!("SUBSCRIBE {EXPIRED}"), Expected::Subscribed)]
+            Role::KeySubscriber if subscriber.is_empty() && expected.is_empty() => {
+                let change = Change::subscribe(EXPIRED, &self.expiries);
+                vec![(change.text(), Expected::Confirmations(change))]
             }
             Role::Cacher => {
                 let requests =
@@ -224,30 +215,22 @@ impl Applications {
         }
     }
 
-    /// Records a subscriber's message. Returns the name of the counter for it.
-    fn on_message(&mut self, subscription: usize, channel: &Bytes, text: Bytes) -> &'static str {
-        if channel != EXPIRED {
-            self.messages.on_message(subscription, text);
-            return "messages for subscribers";
-        }
-        if text.starts_with(EXPIRING.as_bytes()) {
-            self.expiries.on_message(subscription, text);
-        }
-        "keyspace notifications"
-    }
-
     /// Checks a reply or a message of a connection to `shards`. Returns the name of its counter.
     fn on_reply(&mut self, id: usize, reply: Reply, shards: usize) -> Result<&'static str, Violation> {
-        let Application { expected, order, subscription, watched, cache, redirect, .. } = &mut self.all[id];
+        let Application { role, expected, order, subscriber, watched, cache, redirect, .. } =
+            &mut self.all[id];
         if let (Some(cache), Reply::Push(push)) = (&mut *cache, &reply) {
             cache.on_invalidation(&push[1]);
             return Ok("invalidations of caches");
         }
         let parts = if let Reply::Array(parts) = &reply { &parts[..] } else { &[] };
-        if let (None | Some(Expected::Unsubscribed), Some(own)) = (expected.front(), *subscription)
-            && let [_, .., Reply::Bytes(channel), Reply::Bytes(text)] = parts
-        {
-            return Ok(self.on_message(own, channel, text.clone()));
+        let hears_expiries = *role == Role::KeySubscriber;
+        let channel = if hears_expiries { &mut self.expiries } else { &mut self.messages };
+        if let Some((subscription, text)) = subscriber.message(parts)? {
+            if !hears_expiries || text.starts_with(EXPIRING.as_bytes()) {
+                channel.on_message(subscription, text);
+            }
+            return Ok(if hears_expiries { "keyspace notifications" } else { "messages for subscribers" });
         }
         let error = if let Reply::Error(text) = &reply { Some(text) } else { None };
         let moved = error.and_then(|error| Moved::parse(error));
@@ -266,15 +249,22 @@ impl Applications {
             (Some(Expected::Popped(_)), _, Some(error)) if error.starts_with("UNKNOWN") => {
                 self.jobs.on_lost_take(Queue::PoppedList);
             }
-            (Some(Expected::Unsubscribed), [_, _, Reply::Integer(0)], _) => {
-                *subscription = None;
-                return Ok("ended subscriptions");
+            (Some(Expected::Confirmations(change)), _, None) => {
+                if let Some(rest) = subscriber.on_confirmation(change, parts, channel)? {
+                    expected.push_front(Expected::Confirmations(rest));
+                }
+                let is_pipelined = expected.iter().any(|later| matches!(later, Expected::Confirmations(_)));
+                return Ok(if is_pipelined {
+                    "pipelined subscription changes"
+                } else {
+                    "last subscription changes"
+                });
             }
+            (Some(Expected::Pong), ..) if reply == Reply::Status("PONG".into()) => {}
             (Some(Expected::Pushed(job)), ..) if is_refused => {
                 self.jobs.on_push_end(&job, &Outcome::NotExecuted);
             }
-            (Some(Expected::Subscribed), _, Some(_)) => *subscription = None,
-            (Some(Expected::Any | Expected::Subscribed), ..) | (Some(_), _, Some(_)) => {}
+            (Some(Expected::Any), ..) | (Some(_), _, Some(_)) => {}
             (Some(Expected::Pushed(job)), ..) => self.jobs.on_push_end(&job, &Outcome::Reply(Reply::Ok)),
             (Some(Expected::Tick(_) | Expected::Popped(_)), ..) if reply == Reply::Nil => {}
             (
@@ -307,6 +297,19 @@ impl Applications {
     }
 }
 
+/// Draws a subscriber's request: usually a change, and sometimes one that may or may not be
+/// pipelined behind changes.
+fn change_subscriptions(rng: &mut Rng, ticks: &MessageOrder) -> (String, Expected) {
+    match rng.below(10) {
+        0 => observe(rng),
+        1 | 2 => ("PING".to_string(), Expected::Pong),
+        _ => {
+            let change = Change::draw(rng, ticks);
+            (change.text(), Expected::Confirmations(change))
+        }
+    }
+}
+
 /// Draws a request that returns a counter.
 fn observe(rng: &mut Rng) -> (String, Expected) {
     let request = rng.pick(&[
@@ -335,10 +338,10 @@ impl World {
     /// awaited key. They send requests until
     /// [`stop_clients`](crate::cluster::Cluster::stop_clients).
     pub fn add_applications(&mut self) {
-        let subscriber = Role::Subscriber { has_pattern: false };
+        let subscriber = Role::Subscriber { is_restless: false };
         let always = [Role::Producer, Role::Observer, Role::Worker, subscriber, Role::Cacher];
         let mut roles = always.map(|role| (role, (1, 3))).to_vec();
-        roles.push((Role::TypeChanger(0), (0, 1)));
+        roles.extend([(Role::TypeChanger(0), (0, 1)), (Role::Subscriber { is_restless: true }, (0, 2))]);
         roles.extend(self.proxy.is_some().then_some((Role::Spreader, (1, 2))));
         if self.setup.config.limits.event_flags().are_on() {
             roles.extend([(Role::Expirer, (1, 1)), (Role::KeySubscriber, (1, 2))]);
@@ -356,7 +359,7 @@ impl World {
                     expected: VecDeque::new(),
                     order: ProgramOrder::default(),
                     counters: SlotOrder::default(),
-                    subscription: None,
+                    subscriber: Subscriber::default(),
                     cache: None,
                     watches: false,
                     watched: (false, None),
@@ -431,7 +434,8 @@ impl World {
     pub(super) fn on_closed(&mut self, id: usize) {
         trace!(self, "a{id} has lost its connection");
         let application = &mut self.applications.all[id];
-        (application.connection, application.subscription) = (None, None);
+        application.connection = None;
+        application.subscriber = Subscriber::default();
         (application.watches, application.watched) = (false, (false, None));
         application.cache = None;
         application.counters = SlotOrder::default();
