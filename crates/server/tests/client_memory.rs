@@ -24,11 +24,10 @@ const MIB: usize = 1 << 20;
 
 /// Answers all requests with this reply, and counts them.
 fn answer_all(server: &Server, reply: Reply) -> Arc<AtomicUsize> {
-    let (inbox, core) = (server.inbox.clone(), server.core.clone());
     let answered = Arc::new(AtomicUsize::new(0));
     let count = answered.clone();
-    std::thread::spawn(move || {
-        while let Ok(Event::Requests(_, requests)) = inbox.recv() {
+    server.spawn_core(move |mut events, core| {
+        while let Some(Event::Requests(_, requests)) = events.next() {
             count.fetch_add(requests.len(), Ordering::Relaxed);
             let answer = Answer::Reply(reply.clone());
             core.answer(requests.into_iter().map(|(ticket, _)| (ticket, answer.clone())).collect());
@@ -257,6 +256,24 @@ fn no_client_is_evicted_from_a_random_burst_of_transactions() {
         let burst = send_burst(memory_bytes, dialogs.collect(), Reply::Array(vec![Reply::Ok; commands]));
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(burst);
     });
+}
+
+/// A reactor holds its runtime's file descriptors, and all tests share the limit of one process.
+#[tokio::test]
+async fn a_dropped_server_releases_its_reactors() {
+    let (sender, inbox) = Inbox::new(1024);
+    let network = Network::start(1.try_into().unwrap(), &sender).unwrap();
+    let reactor = Arc::downgrade(&network.reactors()[0]);
+    let server = Server::on(network.reactors().to_vec(), settings(), inbox).await;
+    server.run_machine();
+    server.connect().await.ask(&["SET", "k", "v"], "+OK\r\n").await;
+    drop((server, network));
+    let released = async {
+        while reactor.strong_count() > 0 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT / 2, released).await.expect("nothing outlives the server");
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use crossbeam_channel::Receiver;
+use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
 use pontoon_kv::{
     Applied, CallId, ClusterTime, Command, Database, Entry, FeatureLevel, Guard, Index, Levels, Limits,
     Machine, MemStore, NodeId, Observer, Outcome, Proposal, Proposals, ReadContext, Refusal, Reply, Seq,
@@ -49,7 +49,27 @@ pub struct Server {
     pub serving: JoinHandle<()>,
     /// The result of the next `DEBUG DIGEST`.
     pub digest: Arc<Mutex<&'static str>>,
+    /// Never carries a message. It disconnects when the server is dropped.
+    lifetime: (Sender<()>, Receiver<()>),
     _watchdog: Watchdog,
+}
+
+/// The inbox of a thread that stands in for the core.
+pub struct Events {
+    inbox: Receiver<Event>,
+    server_dropped: Receiver<()>,
+}
+
+impl Iterator for Events {
+    type Item = Event;
+
+    /// Waits for an event. Returns `None` once the [`Server`] has been dropped.
+    fn next(&mut self) -> Option<Event> {
+        select_biased! {
+            recv(self.server_dropped) -> _ => None,
+            recv(self.inbox) -> event => event.ok(),
+        }
+    }
 }
 
 impl Server {
@@ -82,8 +102,17 @@ impl Server {
         let pin_view = Arc::new(|| Err("there is no state".to_string()));
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
         let serving = tokio::spawn(listener.serve(service.clone(), stopped));
-        let server =
-            Server { address, core, service, inbox, stop, serving, digest, _watchdog: Watchdog::start() };
+        let server = Server {
+            address,
+            core,
+            service,
+            inbox,
+            stop,
+            serving,
+            digest,
+            lifetime: bounded(0),
+            _watchdog: Watchdog::start(),
+        };
         server.set_level(Levels::KNOWN.highest);
         server
     }
@@ -186,6 +215,16 @@ impl Server {
         assert!(self.inbox.is_empty(), "{:?}", self.inbox.try_recv());
     }
 
+    /// Starts a thread that stands in for the core, and must return when its events end.
+    ///
+    /// The thread can't wait for the inbox to disconnect, because its own handle holds a sender.
+    /// That handle also keeps the file descriptors of every network thread's runtime open.
+    pub fn spawn_core(&self, run: impl FnOnce(Events, CoreHandle) + Send + 'static) {
+        let events = Events { inbox: self.inbox.clone(), server_dropped: self.lifetime.1.clone() };
+        let core = self.core.clone();
+        std::thread::spawn(move || run(events, core));
+    }
+
     /// Executes all requests from now on, as a single-server cluster would.
     pub fn run_machine(&self) {
         self.run_machine_with(None);
@@ -193,8 +232,7 @@ impl Server {
 
     /// Like [`Server::run_machine`], with these cluster settings.
     pub fn run_machine_with(&self, limits: Option<Limits>) {
-        let (inbox, core) = (self.inbox.clone(), self.core.clone());
-        std::thread::spawn(move || {
+        self.spawn_core(move |events, core| {
             let mut machine =
                 Machine::open(MemStore::new(), Applied::at_newest_level()).expect("an empty store");
             machine.set_observer(Box::new(core.notifier()));
@@ -206,7 +244,7 @@ impl Server {
                 apply(&mut machine, Proposal::Admin { call, change });
             }
             let mut seq = Seq(1);
-            while let Ok(event) = inbox.recv_timeout(TIMEOUT) {
+            for event in events {
                 let Event::Requests(_, requests) = event else { continue };
                 for (ticket, request) in requests {
                     if request == Request::ReadIndex {
@@ -249,15 +287,14 @@ impl Server {
     /// Answers all requests from now on in random order. Writes are executed in the order in which
     /// they were submitted, reads at any time after that. Some chains break.
     pub fn run_core(&self, mut random: Rng) {
-        let (inbox, core) = (self.inbox.clone(), self.core.clone());
-        std::thread::spawn(move || {
+        self.spawn_core(move |mut events, core| {
             let mut data = BTreeMap::new();
             let mut writes = std::collections::VecDeque::new();
             let mut reads = Vec::new();
             loop {
-                let wait = if writes.is_empty() && reads.is_empty() { TIMEOUT } else { Duration::ZERO };
-                match inbox.recv_timeout(wait) {
-                    Ok(Event::Requests(_, requests)) => {
+                let is_idle = writes.is_empty() && reads.is_empty();
+                match if is_idle { events.next() } else { events.inbox.try_recv().ok() } {
+                    Some(Event::Requests(_, requests)) => {
                         let mut is_deferring = false;
                         for (ticket, request) in requests {
                             match request {
@@ -279,9 +316,9 @@ impl Server {
                             }
                         }
                     }
-                    Ok(_) => return,
-                    Err(_) if writes.is_empty() && reads.is_empty() => return,
-                    Err(_) => {}
+                    Some(_) => return,
+                    None if is_idle => return,
+                    None => {}
                 }
                 let mut answers = Vec::new();
                 for _ in 0..random.index(64) {
