@@ -211,8 +211,30 @@ async fn an_invalidation_precedes_a_later_job() {
         producer.until_blocked(1).await;
         run(&mut producer, &format!("MULTI\r\nSET k 1\r\n{push}\r\nEXEC")).await;
         worker.expect(invalidation("k")).await;
-        assert_eq!(worker.line().await, first_line, "{wait}");
+        let mut line = worker.line().await;
+        // `XREAD` tracks its stream. That key's invalidation precedes the job if the connection
+        // sees it before it looks at the stream again, and follows the job otherwise.
+        if wait.starts_with("XREAD ") && line == ">2" {
+            worker.expect(invalidation("s").trim_start_matches(">2\r\n")).await;
+            line = worker.line().await;
+        }
+        assert_eq!(line, first_line, "{wait}");
     }
+}
+
+/// Otherwise an invalidation that precedes the reply would leave that reply in the cache forever.
+#[tokio::test]
+async fn a_blocked_reader_tracks_an_invalidated_stream_again() {
+    let (server, mut reader, mut writer) = start("").await;
+    reader.send("XREAD BLOCK 0 STREAMS s $\r\n").await;
+    writer.until_blocked(1).await;
+    server.core.notifier().on_touches(vec![Touch::Write("s".into())]);
+    reader.expect(invalidation("s")).await;
+    run(&mut writer, "XADD s 1 f v").await;
+    reader.expect("%1\r\n$1\r\ns\r\n*1\r\n*2\r\n$3\r\n1-0\r\n*2\r\n$1\r\nf\r\n$1\r\nv\r\n").await;
+    expect_nothing(&mut reader).await;
+    run(&mut writer, "XADD s 2 f v").await;
+    reader.expect(invalidation("s")).await;
 }
 
 #[tokio::test]
