@@ -272,12 +272,12 @@ fn dropping_a_source_never_blocks_the_network() {
     let settings = members(3);
     let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
     let (releases, sources): (Vec<_>, Vec<_>) = (0..8).map(|_| mpsc::channel()).unzip();
-    // The third member is absent, and each transfer replaces the one before.
+    // The third member is absent, so each transfer fails, unless the next one replaces it first.
     for source in sources {
         let announced = snapshot_message(one.node, settings[2].node, 3, 100);
         one.peers.send_snapshot(GROUP, announced, Box::new(SlowToDrop(source)));
     }
-    assert_eq!(end_of_transfer(&one), [false]);
+    assert!(!end_of_transfer(&one).contains(&true), "an absent member has received a snapshot");
     one.reaches(&two);
     drop(releases);
 }
