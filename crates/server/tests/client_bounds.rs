@@ -135,11 +135,10 @@ async fn a_large_write_without_a_permit_is_refused_in_time() {
 async fn large_writes_keep_their_permits_after_a_disconnect() {
     let settings = Settings { request_timeout: Duration::from_millis(100), ..settings() };
     let server = Server::with(settings, 16).await;
-    let [(first, ticket), (second, _)] = take_all_permits(&server).await;
-    for gone in [first, second] {
-        socket2::SockRef::from(&gone.stream).set_linger(Some(Duration::ZERO)).expect("a socket's option");
-    }
+    let [(_first, ticket), _second] = take_all_permits(&server).await;
     let mut late = server.connect().await;
+    // If the clients closed their sockets instead, their connections would wait for the answers.
+    late.ask(&["CLIENT", "KILL", "TYPE", "normal"], ":2\r\n").await;
     while late.figure("clients", "connected_clients").await != 1 {}
     late.send(large_write()).await;
     late.expect_line("-TRYAGAIN").await;

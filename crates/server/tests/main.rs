@@ -4,6 +4,7 @@ mod client_blocking;
 mod client_bounds;
 mod client_closing;
 mod client_commands;
+mod client_lost;
 mod client_many_keys;
 mod client_memory;
 mod client_monitor;

@@ -15,6 +15,7 @@ mod closing;
 mod host;
 mod input;
 mod log;
+mod lost;
 mod output;
 mod refusal;
 mod requests;
@@ -160,6 +161,8 @@ struct Connection<'a> {
     interrupt: Arc<Interrupt>,
     /// See [`Service::abandoned`].
     abandoned: Option<Arc<()>>,
+    /// The socket error which showed that the client is gone: see [`lost`].
+    lost: Option<io::Error>,
     /// Set if the connection is a stream of a proxy's transport.
     multiplexed: Option<Multiplexed<'a>>,
 }
@@ -228,6 +231,7 @@ impl<'a> Connection<'a> {
             oldest: None,
             interrupt,
             abandoned: None,
+            lost: None,
             multiplexed: None,
         }
     }
@@ -250,7 +254,10 @@ impl<'a> Connection<'a> {
             if self.machine.refuses_pipeline() {
                 next = self.refuse_arrived(&mut reader).await?;
             }
-            if self.input.has_ended && self.host.state.proxy.is_none() {
+            if self.lost.is_some() {
+                next = self.discard_output(next);
+            }
+            if (self.input.has_ended || self.lost.is_some()) && self.host.state.proxy.is_none() {
                 self.abandoned = self.machine.is_waiting().then(|| self.host.service.abandoned.clone());
             }
             if let Some(Multiplexed { stream, .. }) = self.multiplexed {
@@ -262,7 +269,7 @@ impl<'a> Connection<'a> {
                 && self.host.state.subscription.is_none()
                 && let Some(written) = if_ready(self.host.output.write(&mut writer)).await
             {
-                self.on_written(written?)?;
+                self.on_written(written)?;
             }
             self.count_memory(next);
             if let Some(end) = self.machine.end(&self.host) {
@@ -305,6 +312,7 @@ impl<'a> Connection<'a> {
         };
         // Shutdown waits for `CLIENT KILL` itself, and a kill wakes only one waiter.
         drop(signals);
+        self.fail_if_lost()?;
         match end {
             End::Orderly => self.shut_down(reader, writer, stop).await,
             End::Abrupt => self.write_at_once(writer).await,
@@ -333,7 +341,7 @@ impl<'a> Connection<'a> {
         if self.host.output.needs_socket()
             && let Poll::Ready(written) = self.host.output.poll_write(context, writer)
         {
-            self.on_written(written?)?;
+            self.on_written(written)?;
         } else if self.machine.is_waiting()
             && let Poll::Ready(answers) = self.host.core.poll_answers(context)
         {
@@ -342,7 +350,7 @@ impl<'a> Connection<'a> {
         } else if let Some(reader) = reader
             && let Poll::Ready(bytes) = self.poll_read(context, reader)
         {
-            self.on_read(bytes?);
+            self.on_read(bytes)?;
         } else if let Some((.., permit)) = &mut self.host.large_write
             && let Poll::Ready(permit) = permit.as_mut().poll(context)
         {
@@ -383,7 +391,7 @@ impl<'a> Connection<'a> {
             let Some(bytes) = if_ready(poll_fn(|context| self.poll_read(context, reader))).await else {
                 break;
             };
-            self.on_read(bytes?);
+            self.on_read(bytes)?;
         }
         Ok(())
     }
@@ -395,13 +403,19 @@ impl<'a> Connection<'a> {
     }
 
     /// Handles a read from the socket. 0 bytes mean that the client has closed its side.
-    fn on_read(&mut self, bytes: usize) {
+    fn on_read(&mut self, read: io::Result<usize>) -> io::Result<()> {
+        let bytes = read.or_else(|error| self.on_socket_error(error).map(|()| 0))?;
         self.host.core.reactor.counters.received_bytes.add(bytes as u64);
         self.progress += bytes as u64 * if self.multiplexed.is_some() { STREAM_PROGRESS_FACTOR } else { 1 };
         self.input.on_read(bytes);
+        Ok(())
     }
 
-    fn on_written(&mut self, bytes: usize) -> io::Result<()> {
+    fn on_written(&mut self, written: io::Result<usize>) -> io::Result<()> {
+        let bytes = match written {
+            Ok(bytes) => bytes,
+            Err(error) => return self.on_socket_error(error),
+        };
         // A transport counts its own bytes, which are fewer if its streams share frames.
         if self.multiplexed.is_none() {
             self.host.core.reactor.counters.sent_bytes.add(bytes as u64);

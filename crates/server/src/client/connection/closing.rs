@@ -20,6 +20,8 @@ impl Connection<'_> {
     /// same moment could trigger a pop whose result nobody receives.
     pub(super) async fn check_client(&mut self, reader: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
         self.read_arrived(reader).await?;
+        // The earlier requests have all been answered.
+        self.fail_if_lost()?;
         if self.input.has_ended
             && let Some(attempt) = self.machine.on_client_left()
         {
@@ -33,7 +35,7 @@ impl Connection<'_> {
         while self.host.output.needs_socket()
             && let Some(written) = if_ready(self.host.output.write(&mut writer)).await
         {
-            self.on_written(written?)?;
+            self.on_written(written)?;
         }
         Ok(())
     }

@@ -31,7 +31,7 @@ impl Connection<'_> {
                     let end = if is_incomplete { started + REST_TIMEOUT } else { started };
                     self.input.make_room();
                     match timeout_at(end, unconstrained(reader.read_buf(&mut self.input.buffer))).await {
-                        Ok(bytes) => self.on_read(bytes?),
+                        Ok(read) => self.on_read(read)?,
                         Err(_elapsed) => break Next::Bytes,
                     }
                 }

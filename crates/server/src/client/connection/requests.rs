@@ -84,6 +84,7 @@ impl Connection<'_> {
                     commands += 1;
                     self.host.state.on_request(bytes + self.input.buffer.len());
                     self.on_request(parsed, now);
+                    self.skip_wait_if_lost();
                     self.end_complete_upload();
                     is_over = self.time_slice.is_over_after(bytes);
                 }
