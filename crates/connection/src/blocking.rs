@@ -37,6 +37,11 @@ use crate::{
 /// Pause between attempts to get data while the cluster can't execute them.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
+/// After its first confirmed look, a command waits at least this long, or its whole timeout if that
+/// is shorter. An election holds back writes as well as looks, so a command that timed out right
+/// after it would just miss those writes, and a repeated `XREAD` of `$` would skip them.
+const WAIT_AFTER_LOOK: Duration = Duration::from_millis(100);
+
 /// A client [claims](Command::claim) its queue after being woken this many times without getting
 /// data. Each element that goes to another client counts twice, for its push and its pop.
 const LOSSES_MAX: u32 = 3;
@@ -46,12 +51,13 @@ const CLAIM_INTERVAL: Duration = Duration::from_secs(1);
 const CLAIM_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Creates the task for a blocking command, which waits until data arrives or the command times
-/// out.
+/// out. `waited` is the part of the timeout that has passed since a proxy first sent the command.
 ///
 /// `unblocked` can end the wait early by returning a reply, as for `CLIENT UNBLOCK`. Until it does,
 /// it is polled every time the task resumes.
 pub fn wait_for_data<S>(
     call: BlockingCall,
+    waited: Duration,
     node: NodeId,
     blocked: Arc<BlockedClients>,
     mut unblocked: impl FnMut(&mut S, &Wakeup<'_>) -> Option<Reply> + Send + 'static,
@@ -64,6 +70,7 @@ pub fn wait_for_data<S>(
         freshness: if is_counted { Freshness::Unknown } else { Freshness::Confirming },
         due: None,
         call,
+        waited,
         node,
         losses: 0,
         claims: BTreeMap::new(),
@@ -89,6 +96,7 @@ pub fn wait_for_data<S>(
 /// then making an attempt at each source that has some.
 struct WaitForData {
     call: BlockingCall,
+    waited: Duration,
     blocked: Arc<BlockedClients>,
     node: NodeId,
     /// Number of fruitless wakeups since the client's last claim.
@@ -225,7 +233,8 @@ impl WaitForData {
     }
 
     fn begin(&mut self, wakeup: &Wakeup<'_>) -> Progress {
-        self.end = self.call.timeout_ms.and_then(|ms| wakeup.now.checked_add(Duration::from_millis(ms)));
+        self.end =
+            self.timeout().and_then(|timeout| wakeup.now.checked_add(timeout.saturating_sub(self.waited)));
         let Some(read) = self.call.last_ids.take() else { return self.look(wakeup) };
         // The first look must check the types of all keys, unless this read does.
         self.is_first =
@@ -277,7 +286,11 @@ impl WaitForData {
             self.freshness = Freshness::Confirming;
             return self.look(wakeup);
         }
-        self.freshness = Freshness::Confirmed;
+        if self.freshness == Freshness::Confirming {
+            self.freshness = Freshness::Confirmed;
+            let wait = self.timeout().unwrap_or_default().min(WAIT_AFTER_LOOK);
+            self.end = self.end.map(|end| end.max(wakeup.now + wait));
+        }
         match self.claim(wakeup.now) {
             Some(claim) => self.submit(claim, State::Claims, wakeup),
             None => self.end_look(State::Idle, wakeup),
@@ -301,6 +314,10 @@ impl WaitForData {
         let time =
             self.end.map_or(CLAIM_TIME_MAX, |end| end.saturating_duration_since(now).min(CLAIM_TIME_MAX));
         Some(Command::claim(queue, self.waiter(), time.as_millis() as u64))
+    }
+
+    fn timeout(&self) -> Option<Duration> {
+        self.call.timeout_ms.map(Duration::from_millis)
     }
 
     fn waiter(&self) -> Waiter {

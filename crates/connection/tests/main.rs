@@ -1,5 +1,6 @@
 //! The crate's integration tests, with a module for each subject.
 
+mod blocking;
 mod phases;
 mod protocol;
 pub mod support;

@@ -1,5 +1,7 @@
 //! The server side of the proxy protocol.
 
+use std::time::{Duration, Instant};
+
 use pontoon_admin::Proxy;
 use pontoon_connection::protocol::{Cause, Notice};
 use pontoon_kv::{CommandError, Refusal, Reply};
@@ -98,4 +100,17 @@ async fn a_link_cannot_take_the_invalidations_of_another_client() {
     // This id belongs to a direct client.
     twin.send("PROXY BEGIN 5 00000000000000ab 0 1099511627777 secret\r\n").await;
     twin.expect_line("-ERR").await;
+}
+
+#[tokio::test]
+async fn a_poll_that_is_resent_after_its_timeout_waits_once_more() {
+    let server = Server::start().await;
+    let mut link = server.connect_proxy().await;
+    link.send("PROXY AGAIN 60000 XREAD BLOCK 30000 STREAMS k 0\r\n").await;
+    let (look, _) = server.next().await.remove(0);
+    let looked_at = Instant::now();
+    server.answer(look, Reply::NullArray);
+    link.expect("*-1\r\n").await;
+    let waited = looked_at.elapsed();
+    assert!((Duration::from_millis(100)..Duration::from_secs(30)).contains(&waited), "{waited:?}");
 }

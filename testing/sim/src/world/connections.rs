@@ -171,8 +171,8 @@ impl State {
             return self.log_in(words);
         }
         let Some(user) = self.user else { return logins::demand_login() };
-        let waited_ms = envelope.age.unwrap_or_default().as_millis() as u64;
-        let action = if words.is_empty() { read_nothing() } else { self.command(&words, waited_ms, limits) };
+        let waited = envelope.age.unwrap_or_default();
+        let action = if words.is_empty() { read_nothing() } else { self.command(&words, waited, limits) };
         let action = match &mut self.proxy {
             Some(_) if envelope.is_local => {
                 read_locally(action, &self.topology.members.limits, &self.transaction, &self.tracking)
@@ -251,7 +251,7 @@ impl State {
         Action::Reply(Reply::Ok)
     }
 
-    fn command(&mut self, words: &[Bytes], waited_ms: u64, limits: &Limits) -> Action<State> {
+    fn command(&mut self, words: &[Bytes], waited: Duration, limits: &Limits) -> Action<State> {
         let session = || SessionId(parse_integer(&words[2]).expect("an id is a number").cast_unsigned());
         let topic = if words[0].starts_with(b"P") { Topic::Pattern } else { Topic::Channel };
         let transaction = &mut self.transaction;
@@ -295,9 +295,8 @@ impl State {
                 Action::Queued
             }
             (b"BLPOP" | b"XREADGROUP", None) => {
-                let mut call = parse(words).blocking_call().ok().flatten().expect("the request is valid");
-                call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited_ms));
-                Action::Task(wait_for_data(call, self.node, self.blocked.clone(), |_, _| None))
+                let call = parse(words).blocking_call().ok().flatten().expect("the request is valid");
+                Action::Task(wait_for_data(call, waited, self.node, self.blocked.clone(), |_, _| None))
             }
             (_, None) if self.proxy.is_some() => {
                 Action::Request(Request::Plain(parse_in(self.database, words).through_proxy()))

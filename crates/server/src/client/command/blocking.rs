@@ -34,7 +34,6 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
     };
     check_slots(&command, &limits, service)?;
     count_slots(command.spec(), &command, &limits, service);
-    call.timeout_ms = call.timeout_ms.map(|ms| ms.saturating_sub(waited.as_millis() as u64));
     call.check(&limits)?;
     if let Some(last_ids) = call.last_ids.take_if(|_| state.proxy.is_some()) {
         return Ok(resolve_ids(call, last_ids));
@@ -50,6 +49,7 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
     };
     Ok(Action::Task(wait_for_data(
         call,
+        waited,
         service.settings.node,
         service.core.blocked_clients().clone(),
         unblocked,
