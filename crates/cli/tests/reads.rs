@@ -8,7 +8,7 @@ use std::{
 use pontoon_resp::Reply;
 use pontoon_swarm::short_or_long;
 
-use crate::support::{Cluster, Connection, proxy::Proxy, text};
+use crate::support::{Cluster, Connection, proxy::Proxy, text, wait_until};
 
 /// More keys than a short read may look at.
 const KEYS: usize = 3_000;
@@ -145,4 +145,26 @@ fn a_slow_query_behind_a_write_times_out_as_a_read() {
         matches!(client.receive(), Some(Reply::Error(text)) if text.starts_with("ERR not executed: this read"))
     });
     cluster.wait_until("the thread is free", || matches!(client.ask("FT.SEARCH i *"), Reply::Array(_)));
+}
+
+#[test]
+fn a_follower_that_gets_an_entry_late_tells_the_right_time() {
+    let cluster = Cluster::start(3, &["--request-timeout", "1m"]);
+    let leader = cluster.await_leader();
+    let follower = leader % 3 + 1;
+    let [mut near, mut far] = [leader, follower].map(|id| cluster.connect(id));
+    // Afterward, both servers have sessions, and nothing else is written.
+    assert_eq!([&mut near, &mut far].map(|client| client.ask("SET k v")), [Reply::Ok, Reply::Ok]);
+    cluster.pause(follower);
+    assert_eq!(near.ask("SET lease ann EX 1000"), Reply::Ok);
+    let time_to_live = |client: &mut Connection| match client.ask("PTTL lease") {
+        Reply::Integer(ms) => ms,
+        other => panic!("{other:?}"),
+    };
+    wait_until("the entry is old", || time_to_live(&mut near) < 999_000);
+    cluster.resume(follower);
+    for _ in 0..20 {
+        let times = [time_to_live(&mut near), time_to_live(&mut far), time_to_live(&mut near)];
+        assert!(times[1] <= times[0] + 1 && times[2] <= times[1] + 1, "the time has gone back: {times:?}");
+    }
 }

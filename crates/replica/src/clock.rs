@@ -36,6 +36,8 @@ const REPORT_MS: u64 = 2_000;
 pub(crate) struct ClusterClock {
     /// On a follower: the last stamp in its log, plus the time since that arrived.
     now_ms: u64,
+    /// The leader's clock in the latest read index response. 0: unknown, as with a 0.1.0 leader.
+    confirmed: ClusterTime,
     /// This server's own Unix time.
     unix_ms: u64,
     /// `None` until the first update.
@@ -76,13 +78,19 @@ impl ClusterClock {
         ClusterTime(self.now_ms)
     }
 
+    /// Returns the leader's clock when it last sent this member a read index.
+    pub(crate) fn confirmed(&self) -> ClusterTime {
+        self.confirmed
+    }
+
     /// Updates this server's Unix time and uptime. Returns the milliseconds since the last update.
     pub(crate) fn on_clocks(&mut self, unix_ms: u64, uptime_ms: u64) -> u64 {
         self.unix_ms = unix_ms;
         self.uptime_ms.replace(uptime_ms).map_or(0, |before| uptime_ms.saturating_sub(before))
     }
 
-    /// Asks for a report in a heartbeat or a vote request, or gives one in a response.
+    /// Asks for a report in a heartbeat or a vote request, or gives one in a response. Adds the
+    /// cluster clock to a read index.
     pub(crate) fn fill_in(&self, message: &mut Message) {
         match message.kind {
             MessageKind::Heartbeat | MessageKind::RequestVote => message.origin_ms = self.uptime_ms(),
@@ -90,6 +98,7 @@ impl ClusterClock {
                 message.clock = ClusterTime(self.unix_ms);
                 message.origin_ms = self.origins.get(&message.to).map_or(0, |(_, origin_ms)| *origin_ms);
             }
+            MessageKind::ReadIndexResponse => message.clock = self.now(),
             _ => {}
         }
     }
@@ -109,6 +118,7 @@ impl ClusterClock {
                 let (unix_ms, asked_ms) = (message.clock.0, message.origin_ms);
                 self.reports.insert(message.from, Report { unix_ms, asked_ms, arrived_ms: self.uptime_ms() });
             }
+            MessageKind::ReadIndexResponse => self.confirmed = message.clock,
             _ => {}
         }
     }

@@ -72,7 +72,7 @@ pub enum MessageKind {
     /// that the follower has given to its ReadIndex round.
     ReadIndex = 13,
     /// The response to a [`MessageKind::ReadIndex`]: `index` is the read index of the round
-    /// `entries[0].data`.
+    /// `entries[0].data`; `clock`.
     ReadIndexResponse = 14,
     /// A question about the receiver's clients, or the answer to such a question, in `context`. The
     /// server handles it, not the replica.
@@ -132,7 +132,8 @@ pub struct Message {
     pub reject_hint: Index,
     /// Opaque data that the response returns unchanged.
     pub context: Bytes,
-    /// The sender's own clock, in Unix milliseconds.
+    /// The sender's own clock, in Unix milliseconds. With a read index, the cluster clock instead,
+    /// or 0 from version 0.1.0.
     pub clock: ClusterTime,
     /// In a heartbeat or vote request, the sender's uptime in milliseconds. The response echoes it,
     /// which bounds the age of the response's `clock`.

@@ -1,9 +1,9 @@
 //! Linearizable reads (ReadIndex) as transcripts. See [`script`] for the notation.
 
-use pontoon_kv::NodeId;
-use pontoon_replica::{Input, Request, Role, Ticket};
+use pontoon_kv::{Entry, NodeId};
+use pontoon_replica::{Input, Message, MessageKind, Output, Request, Role, Ticket};
 
-use crate::script::{NOTHING, Script, command, config};
+use crate::script::{NOTHING, Script, command, config, message};
 
 #[test]
 fn a_leader_reads_after_a_majority_has_confirmed_it() {
@@ -148,4 +148,19 @@ fn additional_rounds_are_paced_and_bounded() {
         }
         assert_eq!(asked, rounds);
     }
+}
+
+#[test]
+fn a_follower_reads_at_the_time_of_its_read_index() {
+    let mut leader = Script::leader(3);
+    let entries = vec![Entry { data: "x".into(), ..Entry::default() }];
+    let request = Message { entries, ..message(MessageKind::ReadIndex, 2, leader.term()) };
+    leader.replica.step(Input::Message(request));
+    let Some(Output::Send(mut sent)) = leader.replica.outputs().pop() else { panic!("no response") };
+    let time = leader.replica.read_time();
+    assert!(time.0 > 0);
+
+    let mut follower = Script::follower();
+    follower.step(Input::Message(Message { from: NodeId(2), to: NodeId(1), ..sent.remove(0) }));
+    assert_eq!(follower.replica.read_time(), time);
 }

@@ -1,7 +1,7 @@
 //! Drives the [cluster clock](crate::clock), and writes its corrections into the log.
 
 use bytes::Bytes;
-use pontoon_kv::{Change, ClockState, Entry, Index, NodeId, Proposal, Proposals};
+use pontoon_kv::{Change, ClockState, ClusterTime, Entry, Index, NodeId, Proposal, Proposals};
 use raft::eraftpb;
 
 use super::Replica;
@@ -11,6 +11,13 @@ fn correction_in(data: &Bytes) -> Option<ClockState> {
 }
 
 impl Replica {
+    /// Returns the earliest cluster time at which to execute an [`Output::Read`](crate::Output):
+    /// the leader's clock when the latest read index was taken, or 0 if that is unknown. The last
+    /// applied entry can't tell the time, because it may have arrived late.
+    pub fn read_time(&self) -> ClusterTime {
+        if self.leads() { self.clock.now() } else { self.clock.confirmed() }
+    }
+
     pub(super) fn on_clock(&mut self, unix_ms: u64, uptime_us: u64) {
         self.monitor.on_clock(uptime_us);
         self.read_index.reads.on_clock(uptime_us);

@@ -14,14 +14,13 @@ use std::{
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
     task::{Context, Poll},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{SystemTime, UNIX_EPOCH},
 };
 
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
-use pontoon_kv::{Command, Limits, Members, Observer, Principal, ReadContext, acl::Users};
-use pontoon_os::uptime;
+use pontoon_kv::{ClusterTime, Command, Limits, Members, Observer, Principal, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Overload, Request, Ticket};
 use pontoon_resp::cluster::Pins;
 use tokio::sync::{
@@ -34,6 +33,7 @@ use super::{
     admission::{Permit, TicketPermits},
     memory::{Memory, answer_bytes},
     reactor::{AnswerBatch, Reactor},
+    read_context::SharedContext,
     throttle::Throttle,
 };
 use crate::{
@@ -77,10 +77,7 @@ struct Shared {
     status: Mutex<Status>,
     metrics: Metrics,
     corrupt_keys: CorruptKeys,
-    /// The context of the last applied entry, and the uptime at which the cluster clock reached
-    /// that entry's time.
-    read_context: RwLock<(ReadContext, Duration)>,
-    limits_version: AtomicU32,
+    read_context: SharedContext,
     members: RwLock<Arc<Members>>,
     users: watch::Sender<Arc<Users>>,
     notice: watch::Sender<Notice>,
@@ -113,8 +110,7 @@ impl CoreHandle {
                 status: Mutex::default(),
                 metrics: Metrics::default(),
                 corrupt_keys: CorruptKeys::default(),
-                read_context: RwLock::new((ReadContext::default(), uptime())),
-                limits_version: AtomicU32::new(0),
+                read_context: SharedContext::new(),
                 members: RwLock::default(),
                 users: watch::Sender::default(),
                 notice: watch::Sender::default(),
@@ -307,30 +303,28 @@ impl CoreHandle {
     /// The cluster's limits, as of the entries that this server has applied. They may change before
     /// a command is applied, so the state machine checks each command again.
     pub fn limits(&self) -> Limits {
-        self.shared.read_context.read().0.limits
+        self.shared.read_context.limits()
     }
 
     /// A number that changes with the [limits](CoreHandle::limits), and is much cheaper to read.
     pub(crate) fn limits_version(&self) -> u32 {
-        self.shared.limits_version.load(Ordering::Acquire)
+        self.shared.read_context.limits_version()
     }
 
     /// Everything that a read depends on apart from the data, such as the time.
     pub(crate) fn read_context(&self) -> ReadContext {
-        let (context, since) = *self.shared.read_context.read();
-        // This server's own Unix time may be wrong.
-        context.at_us(context.now.0 * 1000 + uptime().saturating_sub(since).as_micros() as u64)
+        self.shared.read_context.now()
+    }
+
+    /// Makes reads use at least this [time](pontoon_replica::Replica::read_time).
+    pub(crate) fn set_read_time(&self, time: ClusterTime) {
+        self.shared.read_context.set_read_time(time);
     }
 
     /// Publishes the context for reads of the current state. Call this before reporting the state's
     /// last entry to the core as applied.
     pub fn publish_read_context(&self, context: ReadContext) {
-        let mut published = self.shared.read_context.write();
-        let since = if context.now > published.0.now { uptime() } else { published.1 };
-        if context.limits != published.0.limits {
-            self.shared.limits_version.fetch_add(1, Ordering::Release);
-        }
-        *published = (context, since);
+        self.shared.read_context.publish(context);
     }
 
     /// The members of the cluster, as of the entries that this server has applied.

@@ -6,6 +6,7 @@
 //! - [`reactor`] is the event loop of a network thread.
 //! - `admission` limits the large writes in flight, and `memory` the memory of all connections.
 //! - `member_queries` queries the other members.
+//! - `read_context` has the limits and the time for reads.
 //! - `turns` decides whose long read runs next.
 
 pub(crate) mod admission;
@@ -15,6 +16,7 @@ mod inbox;
 pub(crate) mod member_queries;
 pub(crate) mod memory;
 pub mod reactor;
+mod read_context;
 pub(crate) mod throttle;
 pub(crate) mod turns;
 

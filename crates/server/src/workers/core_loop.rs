@@ -303,6 +303,7 @@ impl Core {
 
     /// Answers reads of a single record in memory, and submits the others to the read thread.
     fn read(&mut self, reads: Vec<Read>) {
+        self.handle.set_read_time(self.replica.read_time());
         let context = self.handle.read_context();
         let cached = self.disk_threads.state.cached();
         // Without room, long strings are left to a thread that can wait for clients to read.
