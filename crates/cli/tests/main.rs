@@ -58,6 +58,7 @@ mod shard_metadata;
 mod shard_operations;
 mod split;
 mod standby;
+mod subscriber_counts;
 mod support;
 mod teardown;
 mod tls;

@@ -18,6 +18,11 @@ use crate::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
+impl Ticket {
+    /// The ticket of the replica's own requests. The driver must not use it.
+    pub const RESERVED: Ticket = Ticket(u64::MAX);
+}
+
 /// The source of a request, whose earlier failures decide the step limit of a write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sender {
@@ -266,12 +271,16 @@ pub enum Input {
     SnapshotInstalled(SnapshotMeta),
     /// A member can't be reached at the moment.
     Unreachable(NodeId),
+    /// A member has probably stopped: its peer port refuses connections, and it has no connection
+    /// to this server. Repeat this while it's true.
+    PortClosed(NodeId),
     /// The bulk connection to this member is up again, and earlier messages may have been lost.
     Reconnected(NodeId),
     /// Another member claims that this server was removed from the cluster. The claim may be
     /// forged, so it expires unless this input is repeated about once a second.
     Removed,
-    /// The server is about to stop: refuse new requests, and hand over leadership.
+    /// The server is about to stop: hand over leadership, and refuse new requests, except for
+    /// reports of its subscribers.
     Stop,
     /// The server is stopping immediately: answer all waiting requests.
     Abandon,

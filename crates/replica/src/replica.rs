@@ -15,6 +15,7 @@ mod splitting;
 mod standbys;
 mod suspects;
 mod time;
+mod withdrawals;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -57,6 +58,9 @@ pub struct Replica {
     /// If a quorum has outvoted this member: the tick until which it sends its clients away.
     outvoted_until: Option<u64>,
     is_check_overdue: bool,
+    /// The members that haven't been heard since their ports closed, each with the last term in
+    /// which this member withdrew their subscriber counts.
+    stopped: BTreeMap<NodeId, Option<Term>>,
 
     requests: Requests,
     read_index: ReadIndex,
@@ -115,6 +119,7 @@ impl Replica {
             writes,
             outvoted_until: None,
             is_check_overdue: false,
+            stopped: BTreeMap::new(),
             snapshot_sender: None,
             views: SnapshotViews::default(),
             members: Arc::default(),
@@ -171,6 +176,7 @@ impl Replica {
             Input::SnapshotSent { to, ok } => self.on_snapshot_sent(to, ok),
             Input::SnapshotInstalled(meta) => self.on_snapshot_installed(&meta),
             Input::Unreachable(member) => self.on_unreachable(member),
+            Input::PortClosed(member) => self.on_port_closed(member),
             Input::Reconnected(member) => self.on_reconnected(member),
             Input::Stop => self.on_stop(),
             Input::Removed => self.on_removed(),
@@ -192,6 +198,7 @@ impl Replica {
             self.report_own_state();
             self.outputs.push(Output::Send(std::mem::take(&mut self.messages)));
         }
+        self.answers.retain(|(ticket, _)| *ticket != Ticket::RESERVED);
         if !self.answers.is_empty() {
             self.outputs.push(Output::Answer(std::mem::take(&mut self.answers)));
         }
@@ -204,6 +211,7 @@ impl Replica {
         self.run_ready_loop();
         self.maintain_server_session();
         self.reconcile();
+        self.withdraw_counts();
         self.requests.repeat_dropped(self.applied, self.now);
         self.propose();
         self.start_read_round();

@@ -16,4 +16,5 @@ mod snapshots;
 mod split;
 mod standby;
 mod step_limits;
+mod withdrawals;
 mod writes;

@@ -1,7 +1,8 @@
 //! A subscriber gets the same replies, in the same order, as in Redis 8.8.0.
 
-use pontoon_kv::Reply;
+use pontoon_kv::{ConfState, NodeId, Reply};
 use pontoon_replica::{Answer, Request, Unknown};
+use pontoon_server::core::Event;
 
 use crate::client_support::{Client, Server, read_index};
 
@@ -70,4 +71,33 @@ async fn thousands_of_channels_are_counted_as_soon_as_confirmed() {
     client.send(format!("SUBSCRIBE {}\r\nPUBSUB NUMSUB n999\r\n", names.join(" "))).await;
     while client.line().await != ":2001" {}
     client.expect("*2\r\n$4\r\nn999\r\n:1\r\n").await;
+}
+
+/// Stops a server, answers none of its requests from then on, and returns whether it has withdrawn
+/// its subscribers.
+async fn withdraws(voters: u64, has_subscriber: bool) -> bool {
+    let server = Server::start().await;
+    let membership = ConfState { voters: (1..=voters).map(NodeId).collect(), ..ConfState::default() };
+    server.core.update_status(|status| status.replica.membership = membership.into());
+    let mut client = server.connect().await;
+    if has_subscriber {
+        client.send("SUBSCRIBE c\r\n").await;
+        server.answer_subscription(1).await;
+        client.expect("*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+    }
+    server.stop.send(true).expect("the server runs");
+    server.serving.await.expect("no panic");
+    let Some(Event::Requests(_, last)) = server.inbox.try_iter().last() else { return false };
+    last[0].1.command().expect("a report").args()[2..] == ["1"]
+}
+
+#[tokio::test]
+async fn a_stopping_server_withdraws_its_subscribers() {
+    assert!(withdraws(1, true).await);
+}
+
+#[tokio::test]
+async fn a_stop_without_subscribers_or_a_quorum_awaits_no_report() {
+    assert!(!withdraws(1, false).await);
+    assert!(!withdraws(3, true).await);
 }

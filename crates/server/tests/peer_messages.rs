@@ -8,9 +8,9 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use pontoon_kv::{Entry, NodeId};
-use pontoon_replica::{Message, MessageKind};
+use pontoon_replica::{Input, Message, MessageKind};
 use pontoon_resp::Address;
-use pontoon_server::Settings;
+use pontoon_server::{Settings, core::Event};
 use pontoon_wire::handshake::{Handshake, Purpose};
 
 use crate::peer_support::*;
@@ -206,4 +206,20 @@ fn a_member_is_reached_although_its_name_is_out_of_date() {
         member.cluster.initial_members.insert(NodeId(2), name.clone());
     }
     connect_two(&settings);
+}
+
+#[test]
+fn a_closed_port_is_reported_only_if_the_member_is_gone() {
+    let mut settings = members(2);
+    // As behind a firewall, the advertised port refuses connections.
+    settings[1].peer_listen = "127.0.0.1:0".to_string();
+    let (one, two) = (Member::start(&settings[0]), Member::start(&settings[1]));
+    let is_reported =
+        |events: &[Event]| inputs(events).any(|input| matches!(input, Input::PortClosed(NodeId(2))));
+    two.reaches(&one);
+    // Time for several attempts to connect.
+    std::thread::sleep(Duration::from_millis(500));
+    assert!(!is_reported(&one.take_events()));
+    drop(two);
+    one.events_until("the closed port is reported", is_reported);
 }

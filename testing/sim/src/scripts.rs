@@ -13,6 +13,7 @@ mod membership;
 mod sessions;
 mod slow_writes;
 mod splits;
+mod subscribers;
 
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -77,6 +78,8 @@ pub enum Script {
     SlowWrites,
     /// Standbys never vote, delay no write, and can't make the log grow without limit
     Standbys,
+    /// A crashed member's subscribers leave the counts at once, but a paused member's stay
+    StoppedSubscribers,
     /// A voter gets its vote back from a spare, even after restarts, and later after a relapse
     VoteReturns,
 }
@@ -136,6 +139,7 @@ impl Script {
             Script::SlowLearners => membership::slow_learners(world, leader),
             Script::SlowWrites => slow_writes::run(world, leader, seed),
             Script::Standbys => membership::standbys(world, leader),
+            Script::StoppedSubscribers => subscribers::run(world, leader),
             Script::VoteReturns => membership::vote_returns(world),
         }?;
         settle(world).map(drop)

@@ -153,6 +153,14 @@ impl Reporter {
         }
     }
 
+    /// Returns a stopping server's last report, which removes all its counts, or `None` if the
+    /// state has none. It needn't wait for the report in flight, which the core executes first.
+    pub fn withdraw(self) -> Option<Request> {
+        let may_be_listed = self.is_listed || self.in_flight.is_some() || self.has_failed;
+        may_be_listed
+            .then(|| Request::Plain(Command::report_subscriptions(self.node, self.process, true, &[])))
+    }
+
     /// The time of the next report, unless the waker is called earlier.
     pub fn wake_at(&self) -> Option<Instant> {
         self.due.filter(|_| self.in_flight.is_none())

@@ -106,6 +106,7 @@ impl Replica {
         if is_other || self.new_server.drops(message.kind) {
             return;
         }
+        self.stopped.remove(&message.from);
         if message.kind.is_bulk() {
             self.monitor.on_bulk(&message);
         }

@@ -4,7 +4,7 @@
 use pontoon_kv::{Command, FeatureLevel, Guard, Index, Outcome, Proposal, SessionKind, WaitKey, WriteKind};
 use raft::eraftpb;
 
-use super::Replica;
+use super::{Replica, withdrawals::is_report};
 use crate::{
     Message, MessageKind, Overload, convert, empty_entries,
     io::{Answer, NotExecuted, Outage, Read, Request, Sender, Ticket},
@@ -41,7 +41,7 @@ impl Replica {
 
     pub(super) fn on_request(&mut self, ticket: Ticket, sender: Sender, request: Request) {
         self.monitor.on_request();
-        if self.requests.is_stopping() {
+        if self.requests.is_stopping() && !is_report(&request) {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
             return;
         }

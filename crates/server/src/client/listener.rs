@@ -16,11 +16,16 @@ use tokio::{
     net::TcpStream,
     sync::watch,
     task::{JoinError, JoinSet},
-    time::sleep_until,
+    time::{sleep_until, timeout},
 };
 
 use self::port::Port;
-use super::{clients::Registration, connection, service::Service};
+use super::{
+    clients::Registration,
+    command::{new_reporter, report_subscriptions, withdraw_subscriptions},
+    connection,
+    service::Service,
+};
 use crate::{
     Settings,
     core::{ClientHandle, reactor::Reactor},
@@ -31,6 +36,10 @@ const TLS_FLAGS: [&str; 3] = ["--tls-cert-file", "--tls-key-file", "--tls-ca-cer
 
 /// Pause after a failed accept: the process is probably out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a stopping server counts the subscribers whose connections are still open. Idle
+/// connections are closed within a second, but a client that doesn't read can stay longer.
+const COUNTING_TIMEOUT: Duration = Duration::from_millis(1_250);
 
 /// The server can't listen for clients.
 #[derive(Debug, thiserror::Error)]
@@ -109,8 +118,8 @@ impl Listener {
     }
 
     /// Serves clients until `stop` turns true or its sender is dropped. Then it refuses new
-    /// requests, answers those in flight, and returns when all connections are closed. Dropping the
-    /// future closes all connections immediately.
+    /// requests, answers those in flight, withdraws its subscribers, and returns when all
+    /// connections are closed. Dropping the future closes all connections immediately.
     pub async fn serve(self, service: Arc<Service>, mut stop: watch::Receiver<bool>) {
         let mut connections =
             Connections { service: service.clone(), stop: stop.clone(), tasks: JoinSet::new() };
@@ -120,7 +129,8 @@ impl Listener {
         let mut measuring = pin!(service.statistics.measure_rate(&service.core));
         let mut supervising = pin!(service.core.memory().supervise());
         let mut answering = pin!(service.answer_members());
-        let mut reporting = pin!(super::command::report_subscriptions(&service));
+        let mut reporter = new_reporter(&service);
+        let mut reporting = Box::pin(report_subscriptions(&service, &mut reporter));
         let (mut port, mut notices) = (self.port, service.core.notices());
         loop {
             tokio::select! {
@@ -152,9 +162,13 @@ impl Listener {
             }
         }
         port.close(|stream, address| connections.serve(stream, address));
-        while let Some(ended) = connections.tasks.join_next().await {
-            log_panic(ended);
+        // Connections close one by one, and a proxy renews each subscription elsewhere at once.
+        tokio::select! {
+            () = reporting => {}
+            _ = timeout(COUNTING_TIMEOUT, connections.closed()) => {}
         }
+        withdraw_subscriptions(&service, reporter).await;
+        connections.closed().await;
     }
 }
 
@@ -194,6 +208,13 @@ impl Connections {
             log_panic(ended);
         }
         self.tasks.spawn_on(serve, reactor.runtime());
+    }
+
+    /// Waits until all connections are closed.
+    async fn closed(&mut self) {
+        while let Some(ended) = self.tasks.join_next().await {
+            log_panic(ended);
+        }
     }
 
     fn log_failed_accept(&self, error: &std::io::Error) {

@@ -75,6 +75,21 @@ pub(super) enum ConnectionError {
     Redirected(Vec<String>),
 }
 
+impl ConnectionError {
+    /// Whether an attempt to connect has found nothing listening. A relay in front of a closed
+    /// port, such as a service mesh, accepts the connection and then closes it.
+    pub(super) fn is_closed_port(&self) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, UnexpectedEof};
+        match self {
+            ConnectionError::Io(error) => {
+                matches!(error.kind(), ConnectionRefused | ConnectionReset | BrokenPipe | UnexpectedEof)
+            }
+            ConnectionError::Closed => true,
+            _ => false,
+        }
+    }
+}
+
 /// Fails with [`ConnectionError::TimedOut`] if the operation takes longer than `limit`.
 pub(super) async fn within<T>(
     limit: Duration,

@@ -36,6 +36,10 @@ impl ReceiverSlot {
     pub(super) fn close(&self) {
         self.0.lock().take();
     }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.0.lock().as_ref().is_some_and(|receiver| !receiver.is_closed())
+    }
 }
 
 /// Receives messages until the connection fails or the member opens another one. Returns the reason

@@ -77,6 +77,11 @@ impl Route {
         [&self.urgent, &self.bulk]
     }
 
+    /// Whether the member has a connection to this server.
+    pub(super) fn is_receiving(&self) -> bool {
+        self.links().iter().any(|link| link.receiver.is_open())
+    }
+
     /// Queues messages for this member. Messages without a connection, or without room in the
     /// queue, are dropped, and the member is reported as unreachable.
     pub(super) fn send(&self, group: GroupId, messages: Vec<Message>, sink: &dyn PeerSink) {

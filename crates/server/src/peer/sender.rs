@@ -244,6 +244,11 @@ impl Sender {
                 Ok(()) = source.changed() => continue,
                 _ = stop.wait_for(|stop| *stop) => return,
             };
+            // A firewall may reject connections to a running member, which then still has its own.
+            if connection.as_ref().is_err_and(ConnectionError::is_closed_port) && !self.route.is_receiving() {
+                // A full sink misses this report, and gets the next one.
+                let _ = self.context.sink.deliver(None, Input::PortClosed(self.route.node).into());
+            }
             let ended = match connection {
                 Ok(connection) => self.serve(connection).await,
                 Err(error) => Err(error),

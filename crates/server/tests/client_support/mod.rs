@@ -201,11 +201,18 @@ impl Server {
 
     /// Answers the read and the report that a `SUBSCRIBE` waits for.
     pub async fn accept_subscription(&self) {
+        // With 0, the server doesn't renew its lease, so it submits nothing more.
+        self.answer_subscription(0).await;
+    }
+
+    /// Like [`Server::accept_subscription`], with this reply to the report.
+    pub async fn answer_subscription(&self, report: i64) {
         for (ticket, request) in self.next_requests(2).await {
-            // With 0, the server doesn't renew its lease, so it submits nothing more.
-            let report = Answer::Reply(Reply::Integer(0));
-            self.core
-                .answer(vec![(ticket, if request == Request::ReadIndex { read_index(0) } else { report })]);
+            let answer = match request {
+                Request::ReadIndex => read_index(0),
+                _ => Answer::Reply(Reply::Integer(report)),
+            };
+            self.core.answer(vec![(ticket, answer)]);
         }
     }
 

@@ -26,8 +26,15 @@ impl World {
             if self.rng.chance(0.1) {
                 self.network.broken.insert((from, to));
                 self.input(from, Input::Unreachable(message.to));
+                // A partition that rejects connections looks like a member that has stopped.
+                if !self.network.is_up(from, to) && !self.network.is_up(to, from) {
+                    self.input(from, Input::PortClosed(message.to));
+                }
             }
             return;
+        }
+        if !self.is_up(to) && !self.nodes[to].is_lost && self.network.is_up(to, from) {
+            self.input(from, Input::PortClosed(message.to));
         }
         if self.network.broken.remove(&(from, to)) {
             self.counts.add("reconnections of members", 1);

@@ -45,7 +45,7 @@ use pontoon_resp::cluster::Moved;
 pub(crate) use self::{
     config::Adjustable,
     dispatch::{answer_member, interpret},
-    pubsub::{is_subscriber, report_subscriptions},
+    pubsub::{is_subscriber, new_reporter, report_subscriptions, withdraw_subscriptions},
     sentinel::announce_leaders,
     slots::count_slots,
     table::check_permissions,

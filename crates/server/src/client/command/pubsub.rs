@@ -13,7 +13,7 @@ use pontoon_connection::{
 };
 use pontoon_kv::registry::{self, *};
 use pontoon_resp::{Protocol, Reply};
-use tokio::time::sleep_until;
+use tokio::time::{sleep_until, timeout};
 
 use super::{
     Action, Reject,
@@ -30,6 +30,9 @@ const OWN: Class = class(&[PUBSUB, LOADING, STALE, NOSCRIPT, FOR_SUBSCRIBERS]);
 
 /// How long cross-shard feeds stay open after the last subscriber leaves, in case another arrives.
 const FEEDS_LINGER: Duration = Duration::from_secs(10);
+
+/// How long a stopping server waits for the withdrawal of its counts, if a quorum seems to be up.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The first three commands are in the order of [`Topic::ALL`].
 pub(super) const COMMANDS: &[ServerCommand] = &[
@@ -51,13 +54,17 @@ pub(super) const COMMANDS: &[ServerCommand] = &[
         .summary("Unsubscribes from the given shard channels, or from all"),
 ];
 
+/// Creates the reporter of this process's subscriptions.
+pub(crate) fn new_reporter(service: &Service) -> Reporter {
+    let process = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
+    Reporter::new(service.core.subscribers().clone(), service.settings.node, process)
+}
+
 /// Keeps the cluster informed of this server's subscriptions. Runs until the server stops.
 ///
 /// A subscription is confirmed only after it has been reported, so this is also where it waits for
 /// the feeds from other shards.
-pub(crate) async fn report_subscriptions(service: &Service) {
-    let process = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_micros() as u64);
-    let mut reporter = Reporter::new(service.core.subscribers().clone(), service.settings.node, process);
+pub(crate) async fn report_subscriptions(service: &Service, reporter: &mut Reporter) {
     let now = || -> Instant { tokio::time::Instant::now().into_std() };
     let mut handle = None;
     // The feeds, and the time at which they end if they have no subscribers.
@@ -88,6 +95,17 @@ pub(crate) async fn report_subscriptions(service: &Service) {
             following.await_feeds().await;
         }
         reporter.on_answer(&answer, now());
+    }
+}
+
+/// Removes this server's subscribers from the counts. If that fails, their lease ends later.
+pub(crate) async fn withdraw_subscriptions(service: &Service, reporter: Reporter) {
+    let status = service.core.status();
+    let is_reachable = |node| node == service.settings.node || status.connected.contains(&node);
+    if status.replica.membership.is_quorum(is_reachable)
+        && let Some(report) = reporter.withdraw()
+    {
+        let _ = timeout(WITHDRAWAL_TIMEOUT, service.core.connect().ask(report)).await;
     }
 }
 
