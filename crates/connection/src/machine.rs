@@ -59,6 +59,8 @@ pub struct ConnectionMachine<S> {
     unsent: Option<(Request, RequestTimer)>,
     task: Option<Box<Running<S>>>,
     followers: Followers<S>,
+    /// Numbers of the unanswered requests for a read index, which pipelined tasks may share.
+    read_indexes: Vec<u32>,
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
     fetch: Option<Box<Fetch>>,
@@ -76,6 +78,7 @@ impl<S> ConnectionMachine<S> {
             unsent: None,
             task: None,
             followers: Followers::default(),
+            read_indexes: Vec::new(),
             refusal: None,
             fetch: None,
             waker,
@@ -176,9 +179,7 @@ impl<S> ConnectionMachine<S> {
         let (outcome, error) = reply::outcome(&answer, wording(host));
         let is_executed = outcome == Outcome::Done;
         if !self.pipeline.contains(number) {
-            let mut tasks = self.task.iter_mut().chain(self.followers.tasks_mut());
-            if let Some(running) = tasks.find(|running| running.awaits(number))
-                && let Some(submitted) = running.on_answer(answer)
+            if let Some(submitted) = self.answer_tasks(number, answer)
                 && is_executed
             {
                 host.on_executed(submitted);

@@ -168,8 +168,8 @@ impl<S> Task<S> {
     }
 
     /// Lets the task begin while other pipelined tasks are running: `on_arrival` is called once,
-    /// and the task's first request is submitted immediately. The task is resumed only after the
-    /// earlier ones have ended, and must not submit a further request.
+    /// immediately, but the task is resumed only after the earlier ones have ended. The only
+    /// request that it may make is an initial [`Request::ReadIndex`].
     pub(crate) fn pipelined(self, on_arrival: impl FnMut(&mut S, Instant) + Send + 'static) -> Task<S> {
         Task { on_arrival: Some(Box::new(on_arrival)), ..self }
     }

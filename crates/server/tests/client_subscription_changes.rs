@@ -5,6 +5,7 @@ use pontoon_connection::protocol::{Notice, Position};
 use pontoon_kv::{Audience, Index, Message, Observer, Reply, WriteBatch};
 use pontoon_replica::{Answer, NotExecuted, Request, Ticket};
 use pontoon_resp::FrameParser;
+use pontoon_server::core::Event;
 use tokio::io::AsyncReadExt;
 
 use crate::client_support::{Client, Server, patient_settings, read_index};
@@ -22,16 +23,18 @@ impl Scene {
         Scene { client: server.connect().await, server, received: BytesMut::new() }
     }
 
-    /// Sends requests, separated by `;`, and returns the tickets of their first `count` read
-    /// indexes. The last request must be a subscription, which proves that the others have arrived.
-    async fn send(&mut self, requests: &str, count: usize) -> Vec<Ticket> {
-        self.client.send(format!("{}\r\n", requests.replace(';', "\r\n"))).await;
+    /// Sends batches of requests, which are separated by `;`. Each batch must have one valid
+    /// subscription, whose request for a read index is returned.
+    async fn send(&mut self, batches: &[&str]) -> Vec<Ticket> {
         let mut reads = Vec::new();
-        while reads.len() < count {
-            for (ticket, request) in self.server.next().await {
-                match request {
-                    Request::ReadIndex => reads.push(ticket),
-                    _ => self.server.answer(ticket, Reply::Integer(0)),
+        for (sent, batch) in batches.iter().enumerate() {
+            self.client.send(format!("{}\r\n", batch.replace(';', "\r\n"))).await;
+            while reads.len() == sent {
+                for (ticket, request) in self.server.next().await {
+                    match request {
+                        Request::ReadIndex => reads.push(ticket),
+                        _ => self.server.answer(ticket, Reply::Integer(0)),
+                    }
                 }
             }
         }
@@ -87,9 +90,9 @@ fn summary(frames: &[u8]) -> String {
 #[tokio::test]
 async fn changes_take_effect_before_the_first_is_confirmed() {
     let mut scene = Scene::direct().await;
-    let mut reads = scene.send("SUBSCRIBE a;PING;SUBSCRIBE b", 2).await;
+    let mut reads = scene.send(&["SUBSCRIBE a", "PING;SUBSCRIBE b"]).await;
     scene.publish(101, &["a", "b", "c"]);
-    reads.extend(scene.send("UNSUBSCRIBE a;SUBSCRIBE c", 1).await);
+    reads.extend(scene.send(&["UNSUBSCRIBE a;SUBSCRIBE c"]).await);
     scene.publish(102, &["a", "b", "c"]);
     assert_eq!(scene.counted_channels().await, 2);
     scene.answer(reads, [100, 100, 101].map(read_index));
@@ -100,7 +103,7 @@ async fn changes_take_effect_before_the_first_is_confirmed() {
 #[tokio::test]
 async fn a_lagging_server_skips_messages_up_to_the_read_index() {
     let mut scene = Scene::direct().await;
-    let reads = scene.send("SUBSCRIBE old;SUBSCRIBE new", 2).await;
+    let reads = scene.send(&["SUBSCRIBE old", "SUBSCRIBE new"]).await;
     (101..=103).for_each(|index| scene.publish(index, &["old", "new"]));
     scene.answer(reads, [100, 102].map(read_index));
     scene.expect(&["subscribe old :1", "message old 101", "message old 102", "subscribe new :2"]).await;
@@ -111,8 +114,8 @@ async fn a_lagging_server_skips_messages_up_to_the_read_index() {
 async fn a_proxy_can_resume_between_any_two_confirmations() {
     let mut scene = Scene::direct().await;
     scene.client = scene.server.connect_proxy().await;
-    let changes = ["SUBSCRIBE old", "SUBSCRIBE new", "UNSUBSCRIBE old", "SUBSCRIBE last"];
-    let reads = scene.send(&changes.map(|change| format!("{change};PROXY STATE")).join(";"), 3).await;
+    let last = "PROXY STATE;UNSUBSCRIBE old;PROXY STATE;SUBSCRIBE last";
+    let reads = scene.send(&["SUBSCRIBE old", "PROXY STATE;SUBSCRIBE new", last]).await;
     (101..=103).for_each(|index| scene.publish(index, &["old", "new"]));
     scene.answer(reads, [100, 102, 102].map(read_index));
     let (mut seen, mut position) = (Vec::new(), Position::default());
@@ -142,7 +145,7 @@ fn on_frame(frame: &Bytes, position: &mut Position) -> Option<String> {
 #[tokio::test]
 async fn a_refused_subscription_undoes_only_itself() {
     let mut scene = Scene::direct().await;
-    let reads = scene.send("SUBSCRIBE a b;PING;UNSUBSCRIBE x;SUBSCRIBE b", 2).await;
+    let reads = scene.send(&["SUBSCRIBE a b", "PING;UNSUBSCRIBE x;SUBSCRIBE b"]).await;
     scene.publish(101, &["a", "b"]);
     scene.answer(reads, [Answer::NotExecuted(NotExecuted::TimedOut), read_index(100)]);
     scene.expect(&["-", "+PONG", "unsubscribe x :0", "subscribe b :1", "message b 101"]).await;
@@ -153,7 +156,7 @@ async fn a_refused_subscription_undoes_only_itself() {
 #[tokio::test]
 async fn a_write_behind_a_refused_subscription_is_refused_too() {
     let mut scene = Scene::direct().await;
-    let mut reads = scene.send("SUBSCRIBE a;SUBSCRIBE b;UNSUBSCRIBE;INCR n", 2).await;
+    let mut reads = scene.send(&["SUBSCRIBE a", "SUBSCRIBE b;UNSUBSCRIBE;INCR n"]).await;
     scene.server.core.answer(vec![(reads.remove(0), Answer::NotExecuted(NotExecuted::TimedOut))]);
     scene.expect(&["-"]).await;
     scene.answer(reads, [read_index(0)]);
@@ -164,23 +167,48 @@ async fn a_write_behind_a_refused_subscription_is_refused_too() {
 async fn errors_and_other_requests_wait_for_earlier_confirmations() {
     let mut scene = Scene::direct().await;
     let long = "x".repeat(5000);
-    let requests = format!("SUBSCRIBE a;SUBSCRIBE;SUBSCRIBE {long};SUBSCRIBE b;GET k;RESET;SUBSCRIBE c;*x");
-    let reads = scene.send(&requests, 2).await;
+    let requests = format!("SUBSCRIBE;SUBSCRIBE {long};SUBSCRIBE b;GET k;RESET;SUBSCRIBE c;*x");
+    let reads = scene.send(&["SUBSCRIBE a", &requests]).await;
     scene.answer(reads, [0, 0].map(read_index));
     scene.expect(&["subscribe a :1", "-ERR wrong number", "-ERR not executed", "subscribe b :2"]).await;
     scene.expect(&["-ERR Can't execute 'get'", "+RESET", "subscribe c :1", "-ERR Protocol error"]).await;
 }
 
 #[tokio::test]
-async fn unconfirmed_changes_are_bounded() {
+async fn unconfirmed_changes_are_bounded_and_share_read_indexes() {
     let mut scene = Scene::direct().await;
-    let requests: Vec<String> = (0..3000).map(|number| format!("SUBSCRIBE {number}")).collect();
-    let reads = scene.send(&requests.join(";"), 2049).await;
-    assert_eq!((reads.len(), scene.counted_channels().await), (2049, 2049));
-    scene.answer(reads, std::iter::repeat(read_index(0)));
+    scene.client.send((0..3000).map(|number| format!("SUBSCRIBE {number}\r\n")).collect::<String>()).await;
+    let (mut reads, mut reports) = (0, Vec::new());
+    while scene.counted_channels().await < 2049 {
+        for event in scene.server.inbox.try_iter() {
+            let Event::Requests(_, requests) = event else { continue };
+            for (ticket, request) in requests {
+                match request {
+                    Request::ReadIndex => scene.server.core.answer(vec![(ticket, read_index(0))]),
+                    _ => reports.push(ticket),
+                }
+                reads += usize::from(request == Request::ReadIndex);
+            }
+        }
+    }
+    assert_eq!(scene.counted_channels().await, 2049);
+    assert!(reads < 1024, "{reads} read indexes");
+    scene.answer(reports, [Answer::Reply(Reply::Integer(0))]);
     for number in 0..3000 {
         scene.expect(&[&format!("subscribe {number} :{}", number + 1)]).await;
     }
+}
+
+/// Otherwise a few clients could fill the core's queue during an election.
+#[tokio::test]
+async fn read_indexes_count_toward_the_limit_on_requests_in_flight() {
+    let mut scene = Scene::direct().await;
+    let reads = scene.send(&["SUBSCRIBE a"; 128]).await;
+    scene.client.send("SUBSCRIBE b\r\n").await;
+    assert_eq!(scene.counted_channels().await, 1);
+    scene.answer(reads, std::iter::repeat(read_index(0)));
+    scene.expect(&["subscribe a :1"; 128]).await;
+    scene.expect(&["subscribe b :2"]).await;
 }
 
 #[tokio::test]
@@ -188,7 +216,7 @@ async fn a_subscription_obeys_the_users_at_its_read_index() {
     for (rules, error) in [("on >sesame +@all &other", "-NOPERM"), ("on >changed +@all &*", "-NOAUTH")] {
         let mut scene = Scene::direct().await;
         scene.server.publish_user("app", "on >sesame +@all &*");
-        let reads = scene.send("AUTH app sesame;SUBSCRIBE secret", 1).await;
+        let reads = scene.send(&["AUTH app sesame;SUBSCRIBE secret"]).await;
         scene.server.publish_user("app", rules);
         scene.publish(101, &["secret"]);
         scene.answer(reads, [read_index(100)]);

@@ -72,12 +72,13 @@ impl<S> Followers<S> {
         Some(follower)
     }
 
-    /// The last follower, if it's a task.
-    pub(super) fn newest_task(&mut self) -> Option<&mut Box<Running<S>>> {
-        match self.queue.back_mut()? {
-            Follower::Task(running) => Some(running),
-            Follower::Reply(..) => None,
-        }
+    /// Removes the last follower, if it's a task that hasn't begun.
+    pub(super) fn take_unbegun(&mut self) -> Option<Box<Running<S>>> {
+        let is_unbegun =
+            |last: &mut Follower<S>| matches!(last, Follower::Task(running) if !running.has_begun);
+        let last = self.queue.pop_back_if(is_unbegun)?;
+        self.bytes -= last.bytes();
+        if let Follower::Task(running) = last { Some(running) } else { None }
     }
 
     pub(super) fn tasks_mut(&mut self) -> impl Iterator<Item = &mut Box<Running<S>>> {

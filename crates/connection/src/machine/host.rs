@@ -32,8 +32,9 @@ pub trait Host {
     /// exactly one answer per request to [`on_answer`](super::ConnectionMachine::on_answer).
     fn submit(&mut self, number: u32, request: Request);
 
-    /// Whether the next request will reach the core directly after the previous one, with no other
-    /// client's request in between. Requests of [`crate::UNCHAINED_BYTES`] or more are exempt.
+    /// Whether the previous request has yet to reach the core, and the next one will follow it with
+    /// no other client's request in between. Requests of [`crate::UNCHAINED_BYTES`] or more are
+    /// exempt.
     fn has_batch(&self) -> bool {
         false
     }

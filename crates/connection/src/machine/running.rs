@@ -71,16 +71,12 @@ impl<S> Running<S> {
         host.submit(number, request);
     }
 
-    /// Whether the request with this number is the task's, rather than that of an earlier task that
-    /// has already finished.
-    pub(super) fn awaits(&self, number: u32) -> bool {
-        self.awaited.is_some_and(|(awaited, _)| awaited == number)
-    }
-
-    /// Stores the answer to the awaited request, and returns when that request was submitted.
-    pub(super) fn on_answer(&mut self, answer: Answer) -> Option<Instant> {
+    /// Stores the answer and returns when its request was submitted. Returns `None` if the answer
+    /// belongs to another task.
+    pub(super) fn on_answer(&mut self, number: u32, answer: Answer) -> Option<Instant> {
+        let (_, submitted) = self.awaited.take_if(|(awaited, _)| *awaited == number)?;
         self.answer = Some(answer);
-        self.awaited.take().map(|(_, submitted)| submitted)
+        Some(submitted)
     }
 
     /// Number of the unanswered request, if the task is a blocking one.

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use pontoon_replica::{Answer, Request};
 
 use super::{
     ConnectionMachine, Host,
@@ -32,15 +33,17 @@ impl<S> ConnectionMachine<S> {
     /// Whether another request may queue up behind the running task. A `CLIENT REPLY SKIP` would no
     /// longer cover that task if the driver went on to the next request.
     pub(super) fn takes_follower(&self, host: &impl Host) -> bool {
-        self.is_pipelining() && self.followers.has_room() && self.refusal().is_none() && host.wants_reply()
+        self.is_pipelining()
+            && self.followers.has_room()
+            && self.limit.has_room(self.read_indexes.len())
+            && self.refusal().is_none()
+            && host.wants_reply()
     }
 
     pub(super) fn advance_tasks(&mut self, may_begin: bool, host: &mut impl Host<State = S>, now: Instant) {
-        if let Some(newest) = self.followers.newest_task().filter(|newest| !newest.has_begun) {
-            newest.begin(host.state(), now);
-            if let Some(request) = newest.task.request.take() {
-                newest.submit(self.pipeline.skip(), request, host, now);
-            }
+        if let Some(mut newest) = self.followers.take_unbegun() {
+            self.begin(&mut newest, host, now);
+            self.followers.push(Follower::Task(newest));
         }
         match self.task.take_if(|running| running.has_begun || may_begin) {
             Some(running) if running.has_begun => self.resume(running, host, now),
@@ -73,8 +76,34 @@ impl<S> ConnectionMachine<S> {
             self.task = Some(running);
             return;
         }
-        running.begin(host.state(), now);
+        self.begin(&mut running, host, now);
         self.resume(running, host, now);
+    }
+
+    fn begin(&mut self, running: &mut Running<S>, host: &mut impl Host<State = S>, now: Instant) {
+        running.begin(host.state(), now);
+        let Some(request) = running.task.request.take_if(|first| matches!(first, Request::ReadIndex)) else {
+            return;
+        };
+        // A read index is good for all requests that arrive before the core is asked for it.
+        if let Some(&number) = self.read_indexes.last().filter(|_| host.has_batch()) {
+            running.awaited = Some((number, now));
+        } else {
+            let number = self.pipeline.skip();
+            self.read_indexes.push(number);
+            running.submit(number, request, host, now);
+        }
+    }
+
+    /// Passes an answer to the tasks that await it, if they are still running. Returns when its
+    /// request was submitted.
+    pub(super) fn answer_tasks(&mut self, number: u32, answer: Answer) -> Option<Instant> {
+        let Some(at) = self.read_indexes.iter().position(|own| *own == number) else {
+            return self.task.as_mut()?.on_answer(number, answer);
+        };
+        self.read_indexes.remove(at);
+        let tasks = self.task.iter_mut().chain(self.followers.tasks_mut());
+        tasks.filter_map(|running| running.on_answer(number, answer.clone())).min()
     }
 
     fn resume(&mut self, mut running: Box<Running<S>>, host: &mut impl Host<State = S>, now: Instant) {
