@@ -395,9 +395,10 @@ class Cluster(Programs):
         wait_for("the proxy", lambda: Connection(self.port, password=self.password).call("SET", "ready", "yes"))
         return process
 
-    def proxy_samples(self, name):
+    def proxy_samples(self, name, admin_address=None):
         """Returns the lines of the proxy's metrics that begin with `pontoon_proxy_` and this name."""
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.port + ADMIN}/metrics") as page:
+        admin_address = admin_address or f"127.0.0.1:{self.port + ADMIN}"
+        with urllib.request.urlopen(f"http://{admin_address}/metrics") as page:
             return [line for line in page.read().decode().splitlines() if line.startswith(f"pontoon_proxy_{name}")]
 
     def start_load(self, *flags):

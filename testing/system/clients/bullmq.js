@@ -1,11 +1,11 @@
-// Works through a BullMQ queue while servers die: node bullmq.js PROXY_PORT.
+// Works through a BullMQ queue while servers die: node bullmq.js PORT WORKER_PORT...
 // Every job succeeds once: plain, delayed, prioritized and failing ones. A repeatable job keeps running.
 
 const assert = require("node:assert/strict");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Queue, Worker } = require("bullmq");
 
-const connection = { port: Number(process.argv[2]) };
+const [connection, ...workerConnections] = process.argv.slice(2).map((port) => ({ port: Number(port) }));
 const JOBS = 3000;
 const IDLE_SECONDS_MAX = 60;
 
@@ -22,7 +22,7 @@ async function checkPriorities() {
   const queue = new Queue("ordered", { connection });
   for (const priority of [3, 1, 2]) await queue.add(`priority ${priority}`, {}, { priority });
   const names = [];
-  const worker = new Worker("ordered", async (job) => names.push(job.name), { connection });
+  const worker = new Worker("ordered", async (job) => names.push(job.name), { connection: workerConnections[0] });
   while (names.length < 3) await sleep(10);
   assert.deepEqual(names, ["priority 1", "priority 2", "priority 3"]);
   await Promise.all([worker.close(), queue.close()]);
@@ -40,7 +40,7 @@ async function main() {
     if (job.data.fails && job.attemptsMade < 2) throw new Error("try again");
     finished.set(job.name, (finished.get(job.name) ?? 0) + 1);
   };
-  const workers = [1, 2].map(() => new Worker("jobs", work, { connection, concurrency: 20 }));
+  const workers = workerConnections.map((connection) => new Worker("jobs", work, { connection, concurrency: 20 }));
   const errors = [];
   for (const emitter of [queue, ...workers]) emitter.on("error", (error) => errors.push(error));
   await queue.upsertJobScheduler("ticks", { every: 200 }, { name: "tick" });

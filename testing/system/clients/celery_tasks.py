@@ -1,5 +1,6 @@
-"""Works through a Celery queue while servers die: python3 celery_tasks.py PROXY_PORT. Every task runs once."""
+"""Works through a Celery queue while servers die: python3 celery_tasks.py PORT [WORKER_PORT]. Every task runs once."""
 
+import contextlib
 import os
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from celery import Celery, chord
 from job_numbers import job_numbers
 
 IDLE_SECONDS_MAX = 60
-URL = os.environ.get("CELERY_URL") or f"redis://127.0.0.1:{sys.argv[1]}/1"
+URL = f"redis://127.0.0.1:{os.environ.get('WORKER_PORT') or sys.argv[1]}/1"
 
 app = Celery("celery_tasks", broker=URL, backend=URL)
 # The proxy closes a subscriber that may have missed messages. Then the worker would drop all of its connections, even
@@ -40,12 +41,22 @@ def wait_for_worker(tasks):
             last, idle_since = finished, time.monotonic()
 
 
-def main():
+@contextlib.contextmanager
+def worker(port):
+    """Runs a worker until the end of the `with` block."""
     command = [sys.executable, "-m", "celery", "-q", "-A", "celery_tasks", "worker", "-c", "2", "-l", "ERROR"]
     command += ["--without-gossip", "--without-mingle"]
-    environment = {**os.environ, "CELERY_URL": URL, "PYTHONWARNINGS": "ignore"}
-    worker = subprocess.Popen(command, cwd=os.path.dirname(os.path.abspath(__file__)), env=environment)
+    environment = {**os.environ, "WORKER_PORT": port, "PYTHONWARNINGS": "ignore"}
+    process = subprocess.Popen(command, cwd=os.path.dirname(os.path.abspath(__file__)), env=environment)
     try:
+        yield
+    finally:
+        process.terminate()
+        process.wait()
+
+
+def main():
+    with worker(sys.argv[-1]):
         tasks = 0
         for task in job_numbers(0.005):
             finish.apply_async([task], retry=False)
@@ -55,9 +66,6 @@ def main():
         assert finished == list(range(tasks)), f"{len(finished)} runs of {len(set(finished))} tasks"
         assert chord(total.s([number]) for number in range(10))(total.s()).get(timeout=IDLE_SECONDS_MAX) == 45
         print(f"Celery: each of {tasks} tasks ran once, and a chord ran")
-    finally:
-        worker.terminate()
-        worker.wait()
 
 
 if __name__ == "__main__":

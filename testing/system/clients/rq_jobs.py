@@ -1,4 +1,4 @@
-"""Works through an RQ queue while servers die: python3 rq_jobs.py PROXY_PORT. Every job runs once."""
+"""Works through an RQ queue while servers die: python3 rq_jobs.py PORT [WORKER_PORT...]. Every job runs once."""
 
 import sys
 import threading
@@ -9,7 +9,7 @@ from rq import Queue, SimpleWorker, timeouts
 
 from job_numbers import job_numbers
 
-WORKERS = 2
+WORKER_PORTS = sys.argv[2:] or [sys.argv[1]] * 2
 IDLE_SECONDS_MAX = 60
 FINISHED = []
 
@@ -27,13 +27,13 @@ class ThreadWorker(SimpleWorker):
         pass
 
 
-def connect():
+def connect(port):
     # On a busy machine, a call may take longer than the default of 5 seconds.
-    return Queue("jobs", connection=redis.Redis(port=int(sys.argv[1]), socket_timeout=None))
+    return Queue("jobs", connection=redis.Redis(port=int(port), socket_timeout=None))
 
 
-def run_worker():
-    queue = connect()
+def run_worker(port):
+    queue = connect(port)
     ThreadWorker([queue], connection=queue.connection).work(logging_level="ERROR")
 
 
@@ -49,9 +49,9 @@ def wait_for_workers(queue, jobs, finished):
 def main():
     import rq_jobs  # RQ finds jobs by the name of their module.
 
-    for _ in range(WORKERS):
-        threading.Thread(target=run_worker, daemon=True).start()
-    queue = connect()
+    for port in WORKER_PORTS:
+        threading.Thread(target=run_worker, args=[port], daemon=True).start()
+    queue = connect(sys.argv[1])
     jobs = len([queue.enqueue(rq_jobs.work, job) for job in job_numbers(0.005)])
     wait_for_workers(queue, jobs, rq_jobs.FINISHED)
     assert sorted(rq_jobs.FINISHED) == list(range(jobs)), f"{len(rq_jobs.FINISHED)} runs of {len(set(rq_jobs.FINISHED))} jobs"

@@ -1,4 +1,4 @@
-# Works through a Sidekiq queue while servers die: ruby sidekiq_jobs.rb PROXY_PORT.
+# Works through a Sidekiq queue while servers die: ruby sidekiq_jobs.rb PORT [WORKER_PORT].
 # Every job succeeds once: plain, delayed and failing ones.
 
 require "sidekiq"
@@ -34,9 +34,8 @@ if Sidekiq.server?
   return
 end
 
-port, = ARGV
-Sidekiq.configure_client { |config| config.redis = connect_to(port) }
-worker = spawn({ "SIDEKIQ_PORT" => port }, "sidekiq", "-c", THREADS.to_s, "-r", File.expand_path(__FILE__))
+Sidekiq.configure_client { |config| config.redis = connect_to(ARGV.first) }
+worker = spawn({ "SIDEKIQ_PORT" => ARGV.last }, "sidekiq", "-c", THREADS.to_s, "-r", File.expand_path(__FILE__))
 begin
   jobs = (0..).each do |job|
     break job if UNTIL ? File.exist?(UNTIL) : job == JOBS

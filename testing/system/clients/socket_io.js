@@ -1,8 +1,11 @@
-// Two socket.io servers whose Redis adapters use different Pontoon servers: node socket_io.js PORT PORT PORT.
+// Runs a socket.io server with a Redis adapter for each port: node socket_io.js PORT...
+// With $PONTOON_CI_UNTIL, it then keeps calling `fetchSockets` until that file exists.
 
 const assert = require("node:assert/strict");
+const { existsSync } = require("node:fs");
 const { createServer } = require("node:http");
 const { once } = require("node:events");
+const { setTimeout: sleep } = require("node:timers/promises");
 const { createAdapter } = require("@socket.io/redis-adapter");
 const Redis = require("ioredis");
 const { Server } = require("socket.io");
@@ -18,16 +21,29 @@ async function start(port) {
   return { io, port: http.address().port };
 }
 
+/** Starts ten calls per second, and prints each one's outcome. */
+async function keepFetching(io, sockets, until) {
+  const calls = [];
+  while (!existsSync(until)) {
+    const outcome = io.fetchSockets().then((found) => (found.length === sockets ? "answered" : `found ${found.length} sockets`), String);
+    calls.push(outcome.then((text) => console.log(`fetchSockets: ${text}`)));
+    await sleep(100);
+  }
+  await Promise.all(calls);
+}
+
 async function main(ports) {
-  const [one, other] = await Promise.all([start(ports[0]), start(ports[1])]);
-  const clients = [one, other, other].map(({ port }) => connect(`http://127.0.0.1:${port}`));
+  const servers = await Promise.all(ports.map(start));
+  const clients = servers.map(({ port }) => connect(`http://127.0.0.1:${port}`));
   await Promise.all(clients.map((client) => once(client, "connect")));
   const received = clients.map((client) => once(client, "news"));
-  one.io.emit("news", "hello");
-  assert.deepEqual(await Promise.all(received), [["hello"], ["hello"], ["hello"]]);
+  const { io } = servers.at(-1);
+  io.emit("news", "hello");
+  assert.deepEqual(await Promise.all(received), clients.map(() => ["hello"]));
   // The adapter expects one reply per subscriber that PUBSUB NUMSUB reports.
-  assert.equal((await one.io.fetchSockets()).length, 3);
+  assert.equal((await io.fetchSockets()).length, clients.length);
   console.log("socket.io: a message reached the clients of all servers");
+  if (process.env.PONTOON_CI_UNTIL) await keepFetching(io, clients.length, process.env.PONTOON_CI_UNTIL);
 }
 
 main(process.argv.slice(2).map(Number)).then(() => process.exit(0), (error) => { console.error(error); process.exit(1); });
