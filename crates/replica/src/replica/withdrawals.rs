@@ -25,7 +25,7 @@ impl Replica {
             return;
         }
         let term = Some(Term(self.raft.raft.term));
-        // The deadline is short, or a withdrawal could be proposed again after the member's restart.
+        // With a long deadline, a withdrawal could be proposed again after the member restarts.
         let deadline = self.now + u64::from(self.config.election_ticks);
         for (member, withdrawn_in) in &mut self.stopped {
             if std::mem::replace(withdrawn_in, term) != term {
