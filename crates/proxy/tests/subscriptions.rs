@@ -73,7 +73,14 @@ fn each_change_goes_to_all_shards_at_once() {
     let sent = changes(script.send(1, "SUBSCRIBE k;PING;UNSUBSCRIBE k"));
     assert_eq!(
         sent,
-        ["a < SUBSCRIBE k", "a < PING", "a < UNSUBSCRIBE k", "x < SUBSCRIBE k", "x < UNSUBSCRIBE k"]
+        [
+            "a < SUBSCRIBE k",
+            "a < PING",
+            "a < UNSUBSCRIBE k",
+            "x < SUBSCRIBE k",
+            "x < PING",
+            "x < UNSUBSCRIBE k"
+        ]
     );
 }
 
@@ -166,4 +173,23 @@ fn a_subscriber_is_closed_when_a_skipped_shard_returns() {
     assert_eq!(script.pass(1_000), NOTHING);
     script.set(&["x"], Server::Serves(Role::Leader));
     assert_eq!(script.pass(500), ["1 is closed"]);
+}
+
+#[test]
+fn a_ping_next_to_a_change_survives_the_death_of_a_shard() {
+    for (requests, replies) in [("SUBSCRIBE k;PING", ["+k", "+PONG"]), ("PING;SUBSCRIBE k", ["+PONG", "+k"])]
+    {
+        let mut script = after_split();
+        script.set(&["a", "b", "c"], Server::Silent);
+        let mut lines = script.send(1, requests);
+        for reply in replies {
+            while !lines.iter().any(|line| line.starts_with("x <")) {
+                lines.extend(script.pass(100));
+            }
+            lines.extend(answer(&mut script, "x", reply, 5, &[]));
+            lines.extend(script.pass(2_500));
+        }
+        lines.retain(|line| line.starts_with("1 <") || line.ends_with("closed"));
+        assert_eq!(lines, replies.map(|reply| format!("1 < {reply}")));
+    }
 }

@@ -13,6 +13,7 @@ use super::{
     context::Transaction,
     intake::OK,
     lane::{Cursor, Lane},
+    place::Scope,
     queue::InFlight,
     request::{Kind, PendingRequest, Progress},
 };
@@ -81,7 +82,8 @@ impl Lane {
             }
         };
         // After a failed `SELECT`, later commands would do something else than intended.
-        let may_change_context = kind == Kind::OfServer && first.policy == RequestPolicy::AnyShard;
+        let may_change_context =
+            kind == Kind::OfServer && first.policy == RequestPolicy::AnyShard && first.scope != Scope::Copy;
         if may_change_context || kind.is_of_server() && !has_shards {
             client.lifecycle.close();
             if has_shards {

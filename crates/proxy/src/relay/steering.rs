@@ -5,8 +5,8 @@
 //! - All other requests are **exclusive**, because they change the connection state, block, or have
 //!   no known slot. They run on the **active** lane while the other lanes are empty. Watched keys
 //!   and an open transaction follow the active lane.
-//! - A [subscription change](super::subscriptions) goes to all lanes. Only further changes and
-//!   `PING` may be in the lanes at the same time.
+//! - A [subscription change](super::subscriptions) goes to all lanes. Other requests wait for
+//!   its confirmation, except for further changes and `PING`.
 //! - After a split, the lanes drain before the new shard gets a request, so that nothing can
 //!   overtake an earlier request that the old shard redirects.
 
@@ -51,13 +51,13 @@ impl Relay {
     }
 
     fn steer_first(&mut self, env: &mut Env) -> bool {
-        if self.first_unassigned().is_subscription() && self.may_begin_change() {
+        if self.may_begin_change(env.router) {
             self.begin_change(env);
             self.mode = Mode::Exclusive;
             return true;
         }
         if self.client.changes.are_pending() {
-            return self.steer_behind_changes(env);
+            return false;
         }
         let (is_drained, independent) =
             (self.is_drained(), Mode::Independent { shards: env.router.shard_count() });
@@ -104,23 +104,20 @@ impl Relay {
         true
     }
 
-    /// Whether a subscription change may go to the lanes now. In a transaction, it's an ordinary
-    /// request, which the server refuses.
-    fn may_begin_change(&self) -> bool {
-        let has_only_pings = |lane: &Lane| lane.queue.iter().all(PendingRequest::is_ping);
-        self.client.changes.are_pending()
-            || self.lanes.iter().all(has_only_pings) && !self.transaction().is_open()
-    }
-
-    /// Lets a `PING` follow the pending subscription changes. Libraries send it as a health check
-    /// between their changes, which would otherwise wait for a commit each.
-    fn steer_behind_changes(&mut self, env: &mut Env) -> bool {
-        if !self.first_unassigned().is_ping() {
-            return false;
+    /// Whether the first request may go to all lanes now, as a subscription change. In a
+    /// transaction, a change is an ordinary request, which the server refuses.
+    ///
+    /// Libraries send `PING` as a health check between their changes, which mustn't then wait for a
+    /// commit each. So a `PING` behind a change counts as one.
+    fn may_begin_change(&self, router: &Router) -> bool {
+        let first = self.first_unassigned();
+        if self.client.changes.are_pending() {
+            return first.is_subscription() || first.is_ping();
         }
-        let available = self.lanes.iter().find(|lane| !env.router.shard(lane.shard).is_down());
-        self.assign_first(available.unwrap_or(self.lanes.active()).shard, env);
-        true
+        // With several shards, an earlier `PING` must remain free to leave a shard that is down.
+        let follows_pings =
+            || router.is_unsharded() && self.lanes.active().queue.iter().all(PendingRequest::is_ping);
+        first.is_subscription() && (self.is_drained() || follows_pings()) && !self.transaction().is_open()
     }
 
     fn first_unassigned(&self) -> &PendingRequest {

@@ -90,7 +90,8 @@ impl Change {
 }
 
 impl Relay {
-    /// Gives each lane a copy of the inbox's first request, which is a subscription change.
+    /// Gives each lane a copy of the inbox's first request, which is a subscription change, or a
+    /// `PING` behind one.
     pub(super) fn begin_change(&mut self, env: &mut Env) {
         self.add_missing_lanes(env.router);
         let change = Change { request: self.client.inbox.pop(), refusals: Vec::new() };
