@@ -106,17 +106,26 @@ fn subscribe_in<S: 'static>(
             }
         })
     });
-    let task = Task { request: Some(Request::ReadIndex), ..task };
     begin_on_arrival(task, Direction::Subscribe, topic, names, permit)
 }
 
 /// Handles `UNSUBSCRIBE`, `PUNSUBSCRIBE` or `SUNSUBSCRIBE`. An empty list unsubscribes from
 /// everything of that kind.
+///
+/// The client still gets the messages up to the command's read index, which may have been
+/// acknowledged before it unsubscribed. Without a read index, it's unsubscribed nevertheless.
 pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
     let names: Arc<[Bytes]> = copies(names).into();
-    let own_names = names.clone();
+    let (own_names, mut is_answered) = (names.clone(), false);
     let task = Task::new(move |state, wakeup| {
         let subscription = own(state, permit);
+        if let Some(Answer::ReadIndex { index, .. }) = wakeup.answer {
+            subscription.on_read_index(index);
+        }
+        is_answered |= wakeup.answer.is_some();
+        if !is_answered && !wakeup.is_closing {
+            return Progress::Wait(None);
+        }
         if let Readiness::Wait(until) = subscription.poll_change(wakeup.waker, wakeup.now, wakeup.is_closing)
         {
             return Progress::Wait(until);
@@ -130,7 +139,8 @@ pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>)
     begin_on_arrival(task, Direction::Unsubscribe, topic, names, permit)
 }
 
-/// Lets a change take effect on arrival. `task` must end the change when its turn has come.
+/// Lets a change take effect on arrival, and asks for its read index. `task` must end the change
+/// when its turn has come.
 fn begin_on_arrival<S: 'static>(
     task: Task<S>,
     direction: Direction,
@@ -138,7 +148,8 @@ fn begin_on_arrival<S: 'static>(
     names: Arc<[Bytes]>,
     permit: Permit<S>,
 ) -> Action<S> {
-    let task = task.with_bytes(names.iter().map(Bytes::len).sum());
+    let task =
+        Task { request: Some(Request::ReadIndex), ..task.with_bytes(names.iter().map(Bytes::len).sum()) };
     Action::Task(task.pipelined(move |state, now| {
         own(state, permit).begin_change(direction, topic, &names, now + REQUEST_TIMEOUT_DEFAULT);
     }))

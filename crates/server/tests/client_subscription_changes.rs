@@ -10,6 +10,8 @@ use tokio::io::AsyncReadExt;
 
 use crate::client_support::{Client, Server, patient_settings, read_index};
 
+const TIMED_OUT: Answer = Answer::NotExecuted(NotExecuted::TimedOut);
+
 /// A server whose reports of subscriber counts succeed whenever the test waits for a read index.
 struct Scene {
     server: Server,
@@ -24,7 +26,7 @@ impl Scene {
     }
 
     /// Sends batches of requests, which are separated by `;`. Each batch must have one valid
-    /// subscription, whose request for a read index is returned.
+    /// change, whose request for a read index is returned.
     async fn send(&mut self, batches: &[&str]) -> Vec<Ticket> {
         let mut reads = Vec::new();
         for (sent, batch) in batches.iter().enumerate() {
@@ -92,10 +94,10 @@ async fn changes_take_effect_before_the_first_is_confirmed() {
     let mut scene = Scene::direct().await;
     let mut reads = scene.send(&["SUBSCRIBE a", "PING;SUBSCRIBE b"]).await;
     scene.publish(101, &["a", "b", "c"]);
-    reads.extend(scene.send(&["UNSUBSCRIBE a;SUBSCRIBE c"]).await);
+    reads.extend(scene.send(&["UNSUBSCRIBE a", "SUBSCRIBE c"]).await);
     scene.publish(102, &["a", "b", "c"]);
     assert_eq!(scene.counted_channels().await, 2);
-    scene.answer(reads, [100, 100, 101].map(read_index));
+    scene.answer(reads, [100, 100, 101, 101].map(read_index));
     scene.expect(&["subscribe a :1", "pong", "subscribe b :2", "message a 101", "message b 101"]).await;
     scene.expect(&["unsubscribe a :1", "subscribe c :2", "message b 102", "message c 102"]).await;
 }
@@ -111,13 +113,22 @@ async fn a_lagging_server_skips_messages_up_to_the_read_index() {
 }
 
 #[tokio::test]
+async fn acknowledged_messages_precede_a_later_unsubscription() {
+    let mut scene = Scene::direct().await;
+    let reads = scene.send(&["SUBSCRIBE a", "UNSUBSCRIBE a;PING"]).await;
+    (101..=102).for_each(|index| scene.publish(index, &["a"]));
+    scene.answer(reads, [100, 101].map(read_index));
+    scene.expect(&["subscribe a :1", "message a 101", "unsubscribe a :0", "+PONG"]).await;
+}
+
+#[tokio::test]
 async fn a_proxy_can_resume_between_any_two_confirmations() {
     let mut scene = Scene::direct().await;
     scene.client = scene.server.connect_proxy().await;
-    let last = "PROXY STATE;UNSUBSCRIBE old;PROXY STATE;SUBSCRIBE last";
-    let reads = scene.send(&["SUBSCRIBE old", "PROXY STATE;SUBSCRIBE new", last]).await;
+    let last = ["PROXY STATE;UNSUBSCRIBE old", "PROXY STATE;SUBSCRIBE last"];
+    let reads = scene.send(&[["SUBSCRIBE old", "PROXY STATE;SUBSCRIBE new"], last].concat()).await;
     (101..=103).for_each(|index| scene.publish(index, &["old", "new"]));
-    scene.answer(reads, [100, 102, 102].map(read_index));
+    scene.answer(reads, [100, 102, 100, 102].map(read_index));
     let (mut seen, mut position) = (Vec::new(), Position::default());
     while seen.last().is_none_or(|last| last != "subscribe new :2") {
         seen.extend(on_frame(&scene.frame().await, &mut position));
@@ -145,9 +156,9 @@ fn on_frame(frame: &Bytes, position: &mut Position) -> Option<String> {
 #[tokio::test]
 async fn a_refused_subscription_undoes_only_itself() {
     let mut scene = Scene::direct().await;
-    let reads = scene.send(&["SUBSCRIBE a b", "PING;UNSUBSCRIBE x;SUBSCRIBE b"]).await;
+    let reads = scene.send(&["SUBSCRIBE a b", "PING;UNSUBSCRIBE x", "SUBSCRIBE b"]).await;
     scene.publish(101, &["a", "b"]);
-    scene.answer(reads, [Answer::NotExecuted(NotExecuted::TimedOut), read_index(100)]);
+    scene.answer(reads, [TIMED_OUT, TIMED_OUT, read_index(100)]);
     scene.expect(&["-", "+PONG", "unsubscribe x :0", "subscribe b :1", "message b 101"]).await;
     assert_eq!(scene.counted_channels().await, 1);
 }
@@ -156,10 +167,10 @@ async fn a_refused_subscription_undoes_only_itself() {
 #[tokio::test]
 async fn a_write_behind_a_refused_subscription_is_refused_too() {
     let mut scene = Scene::direct().await;
-    let mut reads = scene.send(&["SUBSCRIBE a", "SUBSCRIBE b;UNSUBSCRIBE;INCR n"]).await;
-    scene.server.core.answer(vec![(reads.remove(0), Answer::NotExecuted(NotExecuted::TimedOut))]);
+    let mut reads = scene.send(&["SUBSCRIBE a", "SUBSCRIBE b", "UNSUBSCRIBE;INCR n"]).await;
+    scene.server.core.answer(vec![(reads.remove(0), TIMED_OUT)]);
     scene.expect(&["-"]).await;
-    scene.answer(reads, [read_index(0)]);
+    scene.answer(reads, [0, 0].map(read_index));
     scene.expect(&["subscribe b :1", "unsubscribe b :0", "-"]).await;
 }
 

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A cut starts at the change's arrival. If this server was lagging, the cut then moves forward to
-//! the change's read index, which drops the messages that had already been acknowledged. Later cuts
+//! the change's read index, behind the messages that had already been acknowledged. Later cuts
 //! move with it, so the subscriptions are well defined at every position, and a proxy can resume
 //! them anywhere. That's why a mailbox keeps receiving a channel's messages until an `UNSUBSCRIBE`
 //! is confirmed, although the subscriber stops being counted immediately.
