@@ -160,7 +160,7 @@ impl Search<'_> {
         let mut restoring = load_base(archive, base, directory.path())?;
         let machine = &mut restoring.machine;
         let effects = Effects::watch(pattern, machine);
-        replay(archive, &plan, OnCorruption::Warn, |entries, progress| {
+        replay(archive, &plan, OnCorruption::Warn, machine, |machine, entries, progress| {
             let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
             apply(machine, earlier).map_err(not_applied)?;
             searched.iter().try_for_each(|entry| {

@@ -8,7 +8,7 @@ use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
 };
-use pontoon_kv::{Entry, Index, Origin, StoreError, feature_level::revised_version};
+use pontoon_kv::{Entry, Index, Machine, Origin, Revisions, Store, StoreError};
 use pontoon_resp::cluster::ShardId;
 use pontoon_storage::new_cluster::{self, Restoring};
 use tempfile::TempDir;
@@ -58,8 +58,8 @@ fn execute(archive: &Archive, mut plan: Plan, data: &Path) -> Result<(Restoring,
         warn(Failure::from(error));
         plan = other;
     };
-    replay(archive, &plan, OnCorruption::Warn, |entries, _| {
-        apply(&mut restoring.machine, entries).map_err(not_applied)
+    replay(archive, &plan, OnCorruption::Warn, &mut restoring.machine, |machine, entries, _| {
+        apply(machine, entries).map_err(not_applied)
     })?;
     Ok((restoring, plan))
 }
@@ -128,13 +128,15 @@ fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> 
     )))
 }
 
-/// Visits each entry in a plan exactly once, in order. Warns if the entries were originally
-/// executed by a different Pontoon version, and fails if it was another revision of this one.
-pub(crate) fn replay(
+/// Visits each entry in a plan exactly once, in order. `visit` must apply it to `machine`. Warns if
+/// the entries were originally executed by a different Pontoon version, and fails if that version
+/// has another revision of their feature level.
+pub(crate) fn replay<S: Store>(
     archive: &Archive,
     plan: &Plan,
     on_corruption: OnCorruption,
-    mut visit: impl FnMut(&[Entry], &Progress) -> Result<(), Failure>,
+    machine: &mut Machine<S>,
+    mut visit: impl FnMut(&mut Machine<S>, &[Entry], &Progress) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     const OWN: &str = env!("CARGO_PKG_VERSION");
     const OTHER_REVISION: &str = "it is from another development build, and replaying it could lose writes: \
@@ -155,18 +157,26 @@ pub(crate) fn replay(
                 return Ok(());
             }
         };
-        if origin.binary_version != revised_version() {
-            if origin.binary_version.split('+').next() == Some(OWN) {
-                return Err(archive.refuse(object, OTHER_REVISION));
-            }
-            versions.insert(origin.binary_version);
-        }
         progress.note(time(object.last.unix_ms));
-        match chain.add(&segment) {
-            Ok(entries) => visit(entries, progress),
-            Err(ChainError::Hole(last)) => Err(culprit(&mut skipped, last)),
-            Err(error) => Err(archive.refuse(object, error)),
+        let entries = match chain.add(&segment) {
+            Ok(entries) => entries,
+            Err(ChainError::Hole(last)) => return Err(culprit(&mut skipped, last)),
+            Err(error) => return Err(archive.refuse(object, error)),
+        };
+        let (version, revisions) = parse_version(&origin.binary_version);
+        let check_revision =
+            |machine: &Machine<S>| match revisions.conflict_at(machine.limits().level, &Revisions::known()) {
+                true => Err(archive.refuse(object, OTHER_REVISION)),
+                false => Ok(()),
+            };
+        if version != OWN {
+            versions.insert(version.to_string());
         }
+        check_revision(machine)?;
+        let visited = visit(machine, entries, progress);
+        // The segment may have raised the level. Another revision also explains a failed replay.
+        check_revision(machine)?;
+        visited
     })?;
     if !chain.is_complete() {
         return Err(culprit(&mut skipped, chain.last().index));
@@ -183,6 +193,16 @@ pub(crate) fn replay(
         ));
     }
     Ok(())
+}
+
+/// Splits the version in a segment, such as `0.2.0+3`, into the release and its revisions.
+fn parse_version(text: &str) -> (&str, Revisions) {
+    match text.split_once('+') {
+        Some((version, revisions)) => (version, Revisions::parse(revisions).unwrap_or_default()),
+        // The first development builds with level 2 recorded no revision.
+        None if text == "0.2.0" => (text, Revisions(vec![0])),
+        None => (text, Revisions::default()),
+    }
 }
 
 pub(crate) fn not_applied(error: StoreError) -> Failure {

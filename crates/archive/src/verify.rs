@@ -151,8 +151,8 @@ fn advance(
     last: Index,
 ) -> Result<Option<(Restoring, u128)>, Failure> {
     let Ok(plan) = catalog.plan_from(base, last) else { return Ok(None) };
-    replay(archive, &plan, OnCorruption::Fail, |entries, _| {
-        apply(&mut restoring.machine, entries).map_err(not_applied)
+    replay(archive, &plan, OnCorruption::Fail, &mut restoring.machine, |machine, entries, _| {
+        apply(machine, entries).map_err(not_applied)
     })?;
     let hash = state_hash(restoring.machine.store()).map_err(Failure::new)?;
     Ok(Some((restoring, hash)))

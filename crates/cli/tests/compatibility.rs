@@ -253,6 +253,9 @@ fn a_development_builds_data_moves_only_through_a_backup() {
         ),
         "recover data --data recovered --accept-loss",
         "restore archive --data replayed",
+        "verify data",
+        "inspect data",
+        "verify archive --max-age 36500d",
     ] {
         let refused = Ended::of(pontoon(&words(line)).current_dir(directory.path()));
         assert!(refused.code != 0 && refused.text().contains("development build"), "{}", refused.text());

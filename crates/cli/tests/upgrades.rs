@@ -1,11 +1,14 @@
 //! Servers with different versions work together. `--as-next-release` simulates a future binary
 //! that supports one more feature level and one more peer protocol version.
 
-use pontoon_kv::Levels;
+use std::{fs, path::PathBuf};
+
+use pontoon_kv::{Levels, Revisions};
 use pontoon_resp::Reply;
+use pontoon_wire::handshake::Build;
 use tokio::task::block_in_place;
 
-use crate::support::{Cluster, Ended, run, tokens, wait_until};
+use crate::support::{Cluster, Ended, bulk, run, tokens, wait_until};
 
 const LEVEL: u32 = Levels::KNOWN.highest.0;
 const NEW: &[&str] = &["--as-next-release"];
@@ -19,6 +22,17 @@ fn install(cluster: &mut Cluster, version: &[&str], servers: &[usize]) {
         cluster.restart(*id);
         cluster.await_caught_up(*id);
     }
+}
+
+/// The file that records a build with these revisions as the last to use server 1's directory.
+fn mark(cluster: &Cluster, revisions: &Revisions) -> PathBuf {
+    cluster.data(1).join(format!("log/revision-{revisions}"))
+}
+
+/// Returns the revisions of another development build of the same version.
+fn revised(mut revisions: Revisions) -> Revisions {
+    *revisions.0.last_mut().unwrap() += 1;
+    revisions
 }
 
 /// Runs a `pontoon` subcommand against the three initial members.
@@ -78,4 +92,56 @@ fn an_outdated_or_dead_server_prevents_the_upgrade() {
     cluster.kill(3);
     at_initial_members(&cluster, "upgrade").expect(1, &["server 3 didn't respond"]);
     assert_eq!(cluster.figure(1, "raft_feature_level"), Some(LEVEL.into()));
+}
+
+#[test]
+fn only_the_current_levels_revision_binds_a_directory() {
+    let (old, new) = (Revisions::known(), Build::next_release().revisions);
+    let mut cluster = Cluster::start(1, OLD);
+    assert_eq!(cluster.connect(1).ask("SET key value"), Reply::Ok);
+    let stop_as = |cluster: &mut Cluster, own: &Revisions, other: &Revisions| {
+        cluster.terminate(1);
+        fs::rename(mark(cluster, own), mark(cluster, other)).unwrap();
+    };
+    let expect_tools = |cluster: &Cluster, code, parts: &[&str]| {
+        for tool in ["verify", "inspect"] {
+            run(&[tool, cluster.data(1).to_str().unwrap()]).expect(code, parts);
+        }
+    };
+    let expect_refusal = |cluster: &mut Cluster, level: u32| {
+        cluster.restart(1);
+        assert_eq!(cluster.await_end(1).code(), Some(1));
+        let refusal = format!("development build, and replaying its log at feature level {level}");
+        assert!(cluster.log(1).contains(&refusal), "{}", cluster.log(1));
+    };
+
+    let other = revised(old.clone());
+    stop_as(&mut cluster, &old, &other);
+    expect_tools(&cluster, 1, &["development build"]);
+    for version in [OLD, NEW] {
+        cluster.set_flags(version);
+        expect_refusal(&mut cluster, LEVEL);
+    }
+
+    // Until the upgrade is final, every build of the next release is interchangeable with this one.
+    let mut last = other;
+    let other = revised(new.clone());
+    for (version, own) in [(OLD, &old), (NEW, &new)] {
+        fs::rename(mark(&cluster, &last), mark(&cluster, &other)).unwrap();
+        expect_tools(&cluster, 0, &[]);
+        cluster.set_flags(version);
+        cluster.restart(1);
+        cluster.await_leader();
+        assert_eq!(cluster.connect(1).ask("GET key"), bulk("value"));
+        assert!(!mark(&cluster, &other).exists());
+        cluster.terminate(1);
+        last = own.clone();
+    }
+
+    cluster.restart(1);
+    cluster
+        .wait_until("the upgrade is due", || cluster.run(&["status"]).text().contains("`pontoon upgrade`"));
+    cluster.run(&["upgrade"]).expect(0, &[]);
+    stop_as(&mut cluster, &new, &other);
+    expect_refusal(&mut cluster, LEVEL + 1);
 }

@@ -127,7 +127,7 @@ pub use redis::{
 pub use store::{
     Applied, ConfState, Reader, Store, StoreError, WriteBatch,
     corruption::Corruption,
-    feature_level::{self, FeatureLevel, Levels, UnknownLevel},
+    feature_level::{self, FeatureLevel, Levels, Revisions, UnknownLevel},
     layout,
     limits::{self, ClusterMode, LimitExceeded, Limits, Setting, Unit},
     long_string::{CachedStrings, LongString},

@@ -19,7 +19,7 @@ use pontoon_server::{
     peer::{self, Assignment, join},
 };
 use pontoon_wire::{
-    handshake::{Handshake, Identity, Purpose, Refusal, RefusalCode},
+    handshake::{Build, Handshake, Identity, Purpose, Refusal, RefusalCode},
     peer::{Body, Frame, encode, encode_message},
 };
 
@@ -174,6 +174,33 @@ fn a_wrong_directory_that_has_connected_is_refused_later() {
     ));
     let reason = two.peers.refused().recv_timeout(TIMEOUT).expect("the server is told to stop");
     assert!(reason.contains("server 2 is registered with a different data directory"), "{reason}");
+}
+
+#[test]
+fn only_the_current_levels_revision_must_match() {
+    let mut settings = members(2);
+    settings.iter_mut().for_each(|member| member.build = Build::next_release());
+    *settings[1].build.revisions.0.last_mut().unwrap() += 1;
+    let (levels, newest) = (settings[0].build.levels, settings[0].build.levels.highest);
+    let at_level = |level| {
+        let initial = Applied { level, ..Applied::initial([NodeId(1), NodeId(2)]) };
+        Machine::open_knowing(levels, MemStore::new(), initial).expect("an empty store").members().clone()
+    };
+    let one = Member::start(&settings[0]);
+    one.peers.set_members(&at_level(Levels::KNOWN.highest));
+    let two = Member::start(&settings[1]);
+    two.reaches(&one);
+    one.reaches(&two);
+
+    // This also ends the connections that are already open.
+    one.peers.set_members(&at_level(newest));
+    let refusal = format!("whose data could diverge at feature level {newest}");
+    await_that(&refusal, || log().contains(&refusal));
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let secret = settings[0].cluster.secret.clone().into_bytes();
+    let new = Identity { build: settings[1].build.clone(), secret, ..Identity::default() };
+    let error = runtime.block_on(join(&settings[0].peer_listen, new)).expect_err("it's another build");
+    assert!(error.to_string().contains(&refusal), "{error}");
 }
 
 #[test]

@@ -23,7 +23,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut};
-use pontoon_kv::{DirectoryId, GroupId, NodeId};
+use pontoon_kv::{DirectoryId, FeatureLevel, GroupId, NodeId, Revisions};
 
 pub(crate) use self::unfinished::UnfinishedDirectory;
 pub use self::{
@@ -183,13 +183,19 @@ pub enum DirectoryError {
         /// The format version.
         version: UnsupportedVersion,
     },
-    /// The log was executed by another [revision](pontoon_kv::feature_level::REVISION).
+    /// The log was executed by another [revision](Revisions) of its feature level.
     #[error(
-        "the data directory {} is from another development build of 0.2.0, and replaying its log could lose \
-         writes: start the cluster with that build, run `pontoon backup`, and run `pontoon restore` with this one",
-        .0.display()
+        "the data directory {} is from another development build, and replaying its log at feature level \
+         {level} could lose writes: start the cluster with that build, run `pontoon backup`, and run \
+         `pontoon restore` with this one",
+        path.display()
     )]
-    OtherRevision(PathBuf),
+    OtherRevision {
+        /// The data directory.
+        path: PathBuf,
+        /// The feature level at the end of the log.
+        level: FeatureLevel,
+    },
     /// The directory has an identity, but its log is gone.
     #[error("the log in {} is missing, so this server has lost its votes and log entries. {AFTER_CORRUPTION}", .0.display())]
     MissingLog(PathBuf),
@@ -330,7 +336,7 @@ fn write_identity(path: &Path, owner: &Owner, id: DirectoryId) -> Result<(), Dir
     let identity = Identity { owner: owner.clone(), id, log_secret };
     let file = path.join(IDENTITY);
     disk::replace_file(&file, &identity.to_bytes()).map_err(failed(&file))?;
-    revision::mark(path)
+    revision::mark(path, &Revisions::known())
 }
 
 /// Reads the file `identity`. Returns `None` if the directory is new.

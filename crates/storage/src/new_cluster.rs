@@ -28,7 +28,7 @@ use pontoon_resp::cluster::{Pins, SlotRange};
 use crate::{
     DirectoryError, Log, LogOptions, Owner, StateOptions, StateStore, WriteError,
     backup::{self, BackupReader},
-    directory::{InPlace, UnfinishedDirectory, revision},
+    directory::{InPlace, UnfinishedDirectory},
     log,
     state::{self, Notice, StageError},
     stopped::StoppedServer,
@@ -296,7 +296,7 @@ pub fn recover(
         let next = entries.partition_point(|entry| entry.index <= machine.applied().index);
         entries = &entries[next..];
     }
-    revision::check(&survivor.path, machine.applied().level)?;
+    survivor.check_revision(machine.applied().level)?;
     let has_other_shards = slots.unwrap_or(machine.members().slots) != SlotRange::ALL;
     let kept = if has_other_shards { machine.members().cluster.id } else { None };
     let last_ms = last_unix_ms(&machine)?;

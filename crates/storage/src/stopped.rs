@@ -13,14 +13,14 @@ use std::{
 };
 
 use pontoon_kv::{
-    Applied, Change, ClockState, ConfState, Entry, Findings, GroupId, Index, MemStore, Members, Proposal,
-    ProposalId, Proposals, Reader, StoreError, Term,
+    Applied, Change, ClockState, ConfState, Entry, FeatureLevel, Findings, GroupId, Index, Levels, MemStore,
+    Members, Proposal, ProposalId, Proposals, Reader, Revisions, StoreError, Term,
 };
 use tempfile::TempDir;
 
 use crate::{
     DataDirectory, DirectoryError, Log, LogOptions, Owner, RestoredLog,
-    directory::{self, InPlace},
+    directory::{self, InPlace, revision},
     disk,
     log::{self, ReadError},
     state::{self, table_file, view_stopped},
@@ -44,7 +44,7 @@ pub struct StoppedServer {
     pub has_state: bool,
     /// Position of the last log entry that is applied to the state.
     pub applied: Applied,
-    pub(crate) path: PathBuf,
+    path: PathBuf,
     /// The size of the state's files.
     state_bytes: u64,
     tables: Vec<PathBuf>,
@@ -216,7 +216,16 @@ impl StoppedServer {
     ///
     /// Returns an error if the member records or the entries after them can't be read.
     pub fn members(&self) -> Result<(ConfState, Arc<Members>), Error> {
-        Ok(pontoon_kv::members_after(&*self.state, &self.applied, self.unapplied())?)
+        Ok(pontoon_kv::members_after(Levels::KNOWN, &*self.state, &self.applied, self.unapplied())?)
+    }
+
+    /// Checks that this binary may replay the log, which ends at feature level `level`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if another development build has executed the log, so that a server would refuse it.
+    pub fn check_revision(&self, level: FeatureLevel) -> Result<(), DirectoryError> {
+        revision::check(&self.path, &Revisions::known(), level)
     }
 
     /// Verifies the state's files and records. Returns its hash, as reported by `DEBUG DIGEST`, and

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use hmac::{Hmac, KeyInit, Mac};
-use pontoon_kv::{Addresses, ClusterId, DirectoryId, Index, NodeId};
+use pontoon_kv::{Addresses, ClusterId, DirectoryId, Index, Levels, NodeId, Revisions};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::handshake::{
     Admission, Build, Handshake, HandshakeError, Identity, Peer, Place, Purpose, Refusal, RefusalCode,
@@ -288,7 +288,7 @@ fn two_binaries_use_their_highest_common_protocol() {
 fn binaries_without_a_common_protocol_report_each_other() {
     let newer = Identity { build: build("9.1", 90..=100), ..identity(1) };
     let (left, right) = run_unchanged(newer.clone(), identity(2));
-    let (ours, theirs) = (Build::default(), newer.build);
+    let (ours, theirs) = (Build::default(), Build { revisions: Revisions::default(), ..newer.build });
     assert_eq!(right, Err(HandshakeError::Version { ours, theirs }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
     assert!(why.contains("but this member runs Pontoon 9.1 (protocols 90 to 100)"), "{why}");
@@ -299,8 +299,24 @@ fn binaries_without_a_common_protocol_report_each_other() {
 fn a_newer_version_is_reported_before_its_fields_are_parsed() {
     let mut hello = BytesMut::from(&b"PONT\x01\x0f\0\0\0\x5a\0\x64\0\x01\08\x01\0\0\0\x01\0\0\0"[..]);
     let end = responder(identity(2)).step(&mut hello, &mut BytesMut::new());
-    let (ours, theirs) = (Build::default(), Build { levels: Default::default(), ..build("8", 90..=100) });
+    let (ours, theirs) = (
+        Build::default(),
+        Build { levels: Levels::default(), revisions: Revisions::default(), ..build("8", 90..=100) },
+    );
     assert_eq!(end, Err(HandshakeError::Version { ours, theirs }));
+}
+
+#[test]
+fn only_a_build_without_level_2_may_omit_its_revisions() {
+    let development = Build { revisions: Revisions::default(), ..build("0.2.0", 13..=13) };
+    let released = Build { levels: Levels::default(), ..development.clone() };
+    for (build, is_admitted) in [(released, true), (development, false)] {
+        let old = |node| Identity { build: build.clone(), ..identity(node) };
+        let expected = if is_admitted { Ok(Some(build.clone())) } else { Err(HandshakeError::NoRevision) };
+        for end in [run_unchanged(old(1), identity(2)).1, run_unchanged(identity(1), old(2)).0] {
+            assert_eq!(end.map(|peer| peer.map(|peer| peer.build)), expected);
+        }
+    }
 }
 
 #[test]

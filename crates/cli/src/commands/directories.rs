@@ -116,7 +116,9 @@ fn verify_path(path: &Path) -> Result<(), Failure> {
         let server = StoppedServer::open(path, GROUP).map_err(Failure::new)?;
         let (hash, findings) = server.verify().map_err(Failure::new)?;
         drop(progress);
-        warn_of_mismatch(&server.members().map_err(Failure::new)?.1, server.owner.node);
+        let (_, members) = server.members().map_err(Failure::new)?;
+        server.check_revision(members.limits.level).map_err(Failure::new)?;
+        warn_of_mismatch(&members, server.owner.node);
         check_findings(&findings, "start the server, and remove them with DEL")?;
         let (index, later) = (server.applied.index, server.last().1.0 - server.applied.index.0);
         output::print_line(format_args!(

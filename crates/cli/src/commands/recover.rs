@@ -134,7 +134,7 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
         output::print_line(line.trim_end());
     }
     warn_of_mismatch(&members, server.owner.node);
-    Ok(())
+    server.check_revision(members.limits.level).map_err(Failure::new)
 }
 
 /// Refuses recovery if `survivor` and the members that are still running form a quorum, or if

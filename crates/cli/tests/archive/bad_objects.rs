@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use pontoon_archive::compression::{compress, decompress};
 use pontoon_archive::rules::{Cutter, Object, Origin, Segment};
-use pontoon_kv::Entry;
+use pontoon_kv::{Entry, Revisions};
 use pontoon_resp::Reply;
 
 use super::{Archive, ENDS, PATIENT, metric, name, parse};
@@ -153,6 +153,23 @@ fn a_possible_or_actual_replay_divergence_is_reported() {
     archive.run("verify", &[]).expect(0, &["the replay matches the base backup"]);
     rewrite(&archive.path.join(path.strip_prefix(&copy.path).unwrap()), |_, entry| entry.data.clear());
     archive.run("verify", &[]).expect(1, &["replaying the log produces", name(&archive.objects("base")[1])]);
+}
+
+#[test]
+fn only_the_current_levels_revision_binds_an_archive() {
+    let cluster = Cluster::start(1, &PATIENT);
+    let (archive, own) = (filled(&cluster), Revisions::known());
+    let (copy, path) = copy_with(&archive, "log");
+    rewrite(&path, |origin, _| origin.binary_version = format!("9.0.0+{own}.7"));
+    copy.restore(&[]).0.expect(0, &["executed by Pontoon 9.0.0"]);
+
+    let mut other = own;
+    *other.0.last_mut().unwrap() += 1;
+    for version in [env!("CARGO_PKG_VERSION"), "9.0.0"] {
+        let (copy, path) = copy_with(&archive, "log");
+        rewrite(&path, |origin, _| origin.binary_version = format!("{version}+{other}"));
+        expect_refusal(&copy, &["another development build"]);
+    }
 }
 
 #[test]

@@ -7,8 +7,8 @@ use pontoon_resp::cluster::{Pins, SlotRange};
 
 use super::{Machine, entry_applier::unreadable};
 use crate::{
-    Applied, ClusterId, ClusterRecord, ConfState, Entry, MemStore, Members, NodeId, Proposal, Proposals,
-    Reader, Store, StoreError,
+    Applied, ClusterId, ClusterRecord, ConfState, Entry, Levels, MemStore, Members, NodeId, Proposal,
+    Proposals, Reader, Store, StoreError,
     codec::Encoding,
     data::{overlay::Overlay, reaper, slots::Placement, subscriptions::SubscribingServers},
     store::layout::{
@@ -123,12 +123,13 @@ pub fn shard_of(state: &dyn Reader) -> Result<(Option<ClusterId>, SlotRange), St
 
 /// Computes the Raft configuration and the member records that `entries` would lead to. The first
 /// entry must be the one after `applied`. All other effects of the entries are left out, so this is
-/// quick.
+/// quick. `known` has the feature levels that the caller supports.
 ///
 /// # Errors
 ///
 /// Returns an error if the state can't be read, or [`Machine::open`] or [`Machine::apply`] fails.
 pub fn members_after(
+    known: Levels,
     state: &dyn Reader,
     applied: &Applied,
     entries: &[Entry],
@@ -142,7 +143,7 @@ pub fn members_after(
             true
         })?;
     }
-    let mut machine = Machine::open(MemStore::from_pairs(records)?, applied.clone())?;
+    let mut machine = Machine::open_knowing(known, MemStore::from_pairs(records)?, applied.clone())?;
     for entry in entries {
         let mut entry = entry.clone();
         if !entry.is_membership() && !entry.data.is_empty() {
@@ -164,8 +165,8 @@ pub fn members_after(
 mod tests {
     use super::*;
     use crate::{
-        Addresses, CallId, Change, Command, DirectoryId, Index, Levels, Outcome, Seq, SessionKind, Term,
-        WriteId, WriteKind, verify,
+        Addresses, CallId, Change, Command, DirectoryId, Index, Outcome, Seq, SessionKind, Term, WriteId,
+        WriteKind, verify,
     };
 
     const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };

@@ -11,7 +11,7 @@
 //! new level if it adds a command or a setting, or if it changes any result, record or log entry,
 //! even to fix a bug:
 //!
-//! - Raise `highest` in [`Levels::KNOWN`].
+//! - Raise `highest` in [`Levels::KNOWN`], and add the level to `REVISIONS`.
 //! - Name the level in each new command ([`Spec::since`](crate::exec::spec::Spec::since)) and
 //!   setting ([`Setting::since`](crate::Setting::since)). Servers refuse both below that level.
 //! - For a new option or a changed result, check `Call::level`. Below the new level, the function
@@ -28,15 +28,13 @@ use crate::{
     codec::{Decoder, Encoding, put_varint},
 };
 
-/// The revision of level 2. Until that level is released, raise this whenever a write's result or
-/// step count changes. Data directories and archives record it, so that a development build refuses
-/// to replay the log of another one. Backups have no log, and move between revisions.
-pub const REVISION: u32 = 3;
+/// The revision of each level from 2 on. Until a level is released, raise its revision whenever a
+/// write's result or step count changes. The revision of a released level never changes.
+const REVISIONS: &[u32] = &[
+    3, // Level 2
+];
 
-/// Identifies how this binary executes a log: its version and [`REVISION`], as in `0.2.0+1`.
-pub fn revised_version() -> String {
-    format!("{}+{REVISION}", env!("CARGO_PKG_VERSION"))
-}
+const _: () = assert!(REVISIONS.len() as u32 + 1 == Levels::KNOWN.highest.0, "a level has no revision");
 
 /// A version of the commands and formats that a cluster may use, counted from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -125,6 +123,45 @@ impl UnknownLevel {
             true => "a newer version",
             false => "`pontoon upgrade` with an older version on all servers first",
         }
+    }
+}
+
+/// A binary's revision of each feature level, starting with level 2. Level 1 has no revisions.
+///
+/// Development builds may execute an unreleased level differently. Data directories, archives and
+/// peer handshakes therefore carry these revisions, and a build refuses those that differ at the
+/// cluster's current level. Backups have no log, so they can move between revisions.
+///
+/// The text form separates the revisions with dots: `3.1` is revision 3 of level 2 and revision 1
+/// of level 3.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Revisions(pub Vec<u32>);
+
+impl Revisions {
+    /// Returns the revisions of this binary.
+    pub fn known() -> Revisions {
+        Revisions(REVISIONS.to_vec())
+    }
+
+    /// Parses the text form. Returns `None` if it's empty or malformed.
+    pub fn parse(text: &str) -> Option<Revisions> {
+        text.split('.').map(|number| number.parse().ok()).collect::<Option<_>>().map(Revisions)
+    }
+
+    /// Returns the revision of `level`, or `None` for level 1 and for unsupported levels.
+    pub fn of(&self, level: FeatureLevel) -> Option<u32> {
+        self.0.get(level.0.checked_sub(FeatureLevel::V0_2.0)? as usize).copied()
+    }
+
+    /// Whether both binaries support `level`, but may execute it differently.
+    pub fn conflict_at(&self, level: FeatureLevel, other: &Revisions) -> bool {
+        self.of(level).zip(other.of(level)).is_some_and(|(ours, theirs)| ours != theirs)
+    }
+}
+
+impl fmt::Display for Revisions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().map(u32::to_string).collect::<Vec<_>>().join(".").fmt(f)
     }
 }
 

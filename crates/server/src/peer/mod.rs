@@ -371,6 +371,7 @@ impl Context {
             return Ok(());
         }
         self.routes.check(peer)?;
+        self.identity.build.check_revision(&peer.build, self.routes.members.borrow().limits.level)?;
         Ok(self.peer_progress.check(peer)?)
     }
 

@@ -50,10 +50,15 @@ pub(super) async fn receive(context: &Context, route: &Route, connection: Connec
     let (latest, replaced) = oneshot::channel();
     *link.receiver.0.lock() = Some(latest);
     let (directory, shard) = (connection.peer.directory, connection.peer.place.shard);
+    let build = connection.peer.build.clone();
     // A server that has just started knows the members' directories only after it has replayed its
-    // log. Once the connection is closed, the other side opens a new one, and is refused.
+    // log, and the feature level may rise at any time. Once the connection is closed, the other
+    // side opens a new one, and is refused.
     let mut members = context.routes.members.subscribe();
-    let is_refused = members.wait_for(|members| has_other_directory(members, route.node, directory));
+    let is_refused = members.wait_for(|members| {
+        has_other_directory(members, route.node, directory)
+            || context.identity.build.check_revision(&build, members.limits.level).is_err()
+    });
     // Dropping the write half would tell the other side that the connection has ended.
     let (mut frames, _write_half) = connection.into_frames(context.message_decoder());
     tokio::select! {

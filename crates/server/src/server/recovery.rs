@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Instant};
 use pontoon_kv::{Applied, GroupId, Index, Machine, MemberPurpose, members_after};
 use pontoon_replica::{Persist, Restored, flush_threshold};
 use pontoon_storage::{DataDirectory, Log, LogOptions, RestoredLog, StateOptions, StateStore, state::Notify};
+use pontoon_wire::handshake::Build;
 
 use super::{Cause, StartError};
 use crate::{
@@ -56,11 +57,13 @@ impl Recovered {
         // With twice its limit, the replica trims the log on the disk, too.
         let bytes_max = settings.snapshot_log_bytes.map_or(u64::MAX, |limit| limit.saturating_mul(2));
         let restored = restore_log(&log, group, &machine, bytes_max)?;
-        if !directory.is_adopted() {
+        let Build { levels, revisions, .. } = &settings.build;
+        if !directory.is_adopted(revisions).map_err(StartError::new)? {
             let applied = machine.applied();
             let unapplied = restored.entries_after((applied.index, applied.term)).unwrap_or_default();
-            let (_, members) = members_after(machine.store(), applied, unapplied).map_err(StartError::new)?;
-            directory.adopt(members.limits.level).map_err(StartError::new)?;
+            let (_, members) =
+                members_after(*levels, machine.store(), applied, unapplied).map_err(StartError::new)?;
+            directory.adopt(revisions, members.limits.level).map_err(StartError::new)?;
         }
 
         let replay = restored.entries.iter().filter(|entry| entry.index > machine.applied().index).count();

@@ -1,48 +1,74 @@
-//! The empty file `log/revision-N`, which names the [`REVISION`] that has executed the log.
+//! The empty file `log/revision-N`, which names the [`Revisions`] of the last binary to execute the
+//! log.
 //!
-//! Replaying the log of another revision could silently drop a write that it acknowledged.
+//! Replaying the log of another revision could silently drop a write that it acknowledged. Only the
+//! revision of the log's feature level matters, so a server can move between releases until the
+//! level is raised.
 
-use std::{fs::File, path::Path};
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+};
 
-use pontoon_kv::{FeatureLevel, feature_level::REVISION};
+use pontoon_kv::{FeatureLevel, Revisions};
 
 use super::{DataDirectory, DirectoryError, LOG, failed};
 use crate::disk;
 
+const PREFIX: &str = "revision-";
+
 impl DataDirectory {
-    /// Whether this binary's revision has created or [adopted](Self::adopt) the directory.
-    pub fn is_adopted(&self) -> bool {
-        is_marked(&self.path)
+    /// Whether a binary with these revisions was the last to create or [adopt](Self::adopt) the
+    /// directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the log directory can't be listed.
+    pub fn is_adopted(&self, own: &Revisions) -> Result<bool, DirectoryError> {
+        Ok(matches!(&marks(&self.path)?[..], [(_, only)] if only == own))
     }
 
     /// Takes over a directory from another build. Its log ends at feature level `level`.
     ///
     /// # Errors
     ///
-    /// Fails if that build may have executed the log differently, or the file can't be created.
-    pub fn adopt(&self, level: FeatureLevel) -> Result<(), DirectoryError> {
-        check(&self.path, level)?;
-        mark(&self.path)
+    /// Fails if that build may have executed the log differently, or the file can't be replaced.
+    pub fn adopt(&self, own: &Revisions, level: FeatureLevel) -> Result<(), DirectoryError> {
+        check(&self.path, own, level)?;
+        mark(&self.path, own)
     }
 }
 
-/// Checks that this binary may replay the directory's log, which ends at `level`.
-pub(crate) fn check(path: &Path, level: FeatureLevel) -> Result<(), DirectoryError> {
-    match level < FeatureLevel::V0_2 || is_marked(path) {
+/// Checks that a binary with these revisions may replay the directory's log, which ends at `level`.
+pub(crate) fn check(path: &Path, own: &Revisions, level: FeatureLevel) -> Result<(), DirectoryError> {
+    let marks = marks(path)?;
+    let agree = !marks.is_empty() && marks.iter().all(|(_, found)| found.of(level) == own.of(level));
+    match level == FeatureLevel::FIRST || agree {
         true => Ok(()),
-        false => Err(DirectoryError::OtherRevision(path.to_owned())),
+        false => Err(DirectoryError::OtherRevision { path: path.to_owned(), level }),
     }
 }
 
-pub(super) fn mark(path: &Path) -> Result<(), DirectoryError> {
-    let file = path.join(name());
-    File::create(&file).and_then(|_| disk::sync_directory(&path.join(LOG))).map_err(failed(&file))
+/// Replaces the directory's mark. A crash may leave both marks, which agree at the current level.
+pub(super) fn mark(path: &Path, own: &Revisions) -> Result<(), DirectoryError> {
+    let log = path.join(LOG);
+    let file = log.join(format!("{PREFIX}{own}"));
+    File::create(&file).and_then(|_| disk::sync_directory(&log)).map_err(failed(&file))?;
+    for (old, _) in marks(path)?.iter().filter(|(found, _)| *found != file) {
+        fs::remove_file(old).and_then(|()| disk::sync_directory(&log)).map_err(failed(old))?;
+    }
+    Ok(())
 }
 
-fn is_marked(path: &Path) -> bool {
-    path.join(name()).exists()
-}
-
-fn name() -> String {
-    format!("{LOG}/revision-{REVISION}")
+fn marks(path: &Path) -> Result<Vec<(PathBuf, Revisions)>, DirectoryError> {
+    let log = path.join(LOG);
+    let mut marks = Vec::new();
+    for file in fs::read_dir(&log).map_err(failed(&log))? {
+        let file = file.map_err(failed(&log))?;
+        let name = file.file_name();
+        if let Some(revisions) = name.to_string_lossy().strip_prefix(PREFIX).and_then(Revisions::parse) {
+            marks.push((file.path(), revisions));
+        }
+    }
+    Ok(marks)
 }

@@ -6,7 +6,12 @@
 
 use std::{fmt, ops::RangeInclusive};
 
-use pontoon_kv::Levels;
+use pontoon_kv::{FeatureLevel, Levels, Revisions};
+
+use super::Refusal;
+
+/// The first protocol version whose Hello contains the revisions.
+pub(super) const REVISIONS_SINCE: u16 = 14;
 
 /// The version information that a binary announces to other members.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,12 +22,19 @@ pub struct Build {
     pub protocols: RangeInclusive<u16>,
     /// The feature levels that the build supports.
     pub levels: Levels,
+    /// The revisions of those levels. Empty if the build doesn't speak protocol 14 or later.
+    pub revisions: Revisions,
 }
 
 /// Describes the running build.
 impl Default for Build {
     fn default() -> Build {
-        Build { version: env!("CARGO_PKG_VERSION").to_string(), protocols: 13..=13, levels: Levels::KNOWN }
+        Build {
+            version: env!("CARGO_PKG_VERSION").to_string(),
+            protocols: 13..=14,
+            levels: Levels::KNOWN,
+            revisions: Revisions::known(),
+        }
     }
 }
 
@@ -30,11 +42,13 @@ impl Build {
     /// Returns a build that poses as the next release in upgrade tests, with one more feature level
     /// and protocol version.
     pub fn next_release() -> Build {
-        let Build { version, protocols, levels } = Build::default();
+        let Build { version, protocols, levels, mut revisions } = Build::default();
+        revisions.0.push(1);
         Build {
             version: format!("{version}-next"),
             protocols: *protocols.start()..=*protocols.end() + 1,
             levels: Levels { highest: levels.highest.next(), ..levels },
+            revisions,
         }
     }
 
@@ -44,6 +58,29 @@ impl Build {
         let common = *self.protocols.end().min(other.protocols.end());
         let is_spoken = self.protocols.contains(&common) && other.protocols.contains(&common);
         is_spoken.then_some(common)
+    }
+
+    /// Checks that the two binaries execute a log at feature level `level` identically.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send if they have different revisions of that level.
+    pub fn check_revision(&self, other: &Build, level: FeatureLevel) -> Result<(), Refusal> {
+        if !self.revisions.conflict_at(level, &other.revisions) {
+            return Ok(());
+        }
+        Err(format!(
+            "the servers run different development builds ({}+{} and {}+{}), whose data could diverge at \
+             feature level {level}: run the same build on all servers",
+            self.version, self.revisions, other.version, other.revisions
+        )
+        .into())
+    }
+
+    /// Whether this is an early development build, which supports a level without announcing its
+    /// revision.
+    pub(super) fn lacks_revision(&self) -> bool {
+        self.levels.highest > FeatureLevel::FIRST && self.revisions.of(self.levels.highest).is_none()
     }
 }
 

@@ -1,9 +1,11 @@
 //! Encodes and decodes the parts of a handshake: `docs/formats.md`, section "Handshake".
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use pontoon_kv::{Addresses, DirectoryId, FeatureLevel, Index, Levels, NodeId};
+use pontoon_kv::{Addresses, DirectoryId, FeatureLevel, Index, Levels, NodeId, Revisions};
 
-use super::{Build, HandshakeError, Nonce, Peer, Place, Purpose, Refusal, RefusalCode};
+use super::{
+    Build, HandshakeError, Nonce, Peer, Place, Purpose, Refusal, RefusalCode, build::REVISIONS_SINCE,
+};
 
 /// Maximum payload of a Hello, Proof or Refusal, which bounds the memory that an unauthenticated
 /// peer can tie up.
@@ -110,6 +112,9 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
             put_text(&hello.cluster, out);
             out.put_u64_le(hello.log_end.0);
             hello.place.encode(out);
+            if *hello.build.protocols.end() >= REVISIONS_SINCE {
+                put_revisions(&hello.build.revisions, out);
+            }
             out.put_slice(&hello.unknown);
         }
         Part::Proof { mac } => {
@@ -163,7 +168,7 @@ fn decode_hello(mut contents: Bytes, ours: &Build) -> Result<Hello, HandshakeErr
     let version = text(&mut contents)?;
     let mut level = || contents.try_get_u32_le().map(FeatureLevel).map_err(|_| SHORT);
     let levels = Levels { lowest: level()?, highest: level()? };
-    let build = Build { version, protocols, levels };
+    let mut build = Build { version, protocols, levels, revisions: Revisions::default() };
     // Checks the version before it reads the other fields, which may differ in another version.
     if build.common_protocol(ours).is_none() {
         let theirs = Build { version: printable(&build.version), ..build };
@@ -196,6 +201,9 @@ fn decode_hello(mut contents: Bytes, ours: &Build) -> Result<Hello, HandshakeErr
     let cluster = text(&mut contents)?;
     let log_end = Index(contents.try_get_u64_le().map_err(|_| SHORT)?);
     let place = Place::decode(&mut contents).ok_or(HandshakeError::Malformed("an unknown shard"))?;
+    if *build.protocols.end() >= REVISIONS_SINCE {
+        build.revisions = revisions(&mut contents).ok_or(SHORT)?;
+    }
     Ok(Hello {
         build,
         role,
@@ -228,6 +236,16 @@ fn decode_refusal(contents: &[u8]) -> Result<Refusal, HandshakeError> {
     ];
     let code = known.into_iter().find(|known| *known as u8 == *code).unwrap_or(RefusalCode::Other);
     Ok(Refusal { code, text: printable(&String::from_utf8_lossy(text)) })
+}
+
+fn put_revisions(Revisions(revisions): &Revisions, out: &mut BytesMut) {
+    out.put_u8(u8::try_from(revisions.len()).expect("there are few feature levels"));
+    revisions.iter().for_each(|revision| out.put_u32_le(*revision));
+}
+
+fn revisions(contents: &mut Bytes) -> Option<Revisions> {
+    let count = contents.try_get_u8().ok()?;
+    (0..count).map(|_| contents.try_get_u32_le().ok()).collect::<Option<_>>().map(Revisions)
 }
 
 fn put_text(text: &str, out: &mut BytesMut) {

@@ -1,7 +1,7 @@
 //! `PONTOON LOG`: sends committed log entries to an archiver, until the connection ends.
 //!
 //! ```text
-//! *6 version, index, offset,         this binary's version, the last applied entry,
+//! *6 version, index, offset,         this binary's version and revisions, the last applied entry,
 //!    cut, clock, parent              and the split that created this shard, or zeros
 //! $...                               entries, in order and without holes
 //! *2 clock, feature level            all writes that were acknowledged by then have been sent
@@ -15,7 +15,7 @@
 
 use std::{io, time::Duration};
 
-use pontoon_kv::{Encoding, Entries, Index, Members, Origin, feature_level::revised_version};
+use pontoon_kv::{Encoding, Entries, Index, Members, Origin};
 use pontoon_resp::{Reply, cluster::ShardId};
 use tokio::{io::AsyncWrite, time::sleep};
 
@@ -45,8 +45,9 @@ pub(super) async fn send(
     }
     let applied = service.core.read_context();
     let (origin, parent) = split_of(&service.core.members()).unwrap_or_default();
+    let build = &service.settings.build;
     let header = vec![
-        Reply::Bytes(revised_version().into()),
+        Reply::Bytes(format!("{}+{}", build.version, build.revisions).into()),
         number(applied.index.0),
         Reply::Integer(applied.clock.offset_ms),
         number(origin.cut.0),
