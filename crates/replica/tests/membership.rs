@@ -17,7 +17,8 @@ fn a_change_begins_after_the_previous_one_is_applied() {
     leader.step(Input::Members(machine.members().clone()));
     let mut writes = leader.pass(200);
     writes.retain(|line| line.contains("write"));
-    assert_eq!(writes, ["+9 write 0+1"], "several checks find that a member is missing");
+    // The second write stores the change's commit index.
+    assert_eq!(writes, ["+9 write 0+1", "+9 write term 1"], "several checks find that a member is missing");
 }
 
 fn membership(voters: &[u64], learners: &[u64]) -> ConfState {
@@ -49,6 +50,21 @@ fn a_change_from_before_a_snapshot_is_not_applied_after_it() {
 }
 
 #[test]
+fn only_a_membership_changes_commit_gets_its_own_write() {
+    let mut leader = Script::leader(3);
+    leader.client(1, "INCR a");
+    assert!(!leader.acknowledge(2, 1).iter().any(|line| line.starts_with("write")));
+    assert!(leader.stored_commit < leader.replica.status().commit);
+
+    let mut follower = Script::follower();
+    follower.append_membership(1, &membership(&[1, 2, 3], &[4]), 0);
+    let commit = follower.replica.status().last;
+    assert!(follower.stored_commit < commit);
+    follower.step(Input::Message(Message { commit, ..message(MessageKind::Heartbeat, 2, follower.term()) }));
+    assert_eq!(follower.stored_commit, commit);
+}
+
+#[test]
 fn a_last_voter_leads_only_after_its_log_is_durable() {
     let mut follower = Script::follower_among(config(), 2);
     follower.disk_hangs = true;
@@ -58,7 +74,7 @@ fn a_last_voter_leads_only_after_its_log_is_durable() {
     follower.pass_in_silence(100);
     assert_eq!(follower.replica.status().role, Role::Follower);
     follower.disk_hangs = false;
-    follower.finish_writes(2);
+    follower.finish_writes(3);
     follower.pass_in_silence(100);
     assert_eq!(follower.replica.status().role, Role::Leader);
 }

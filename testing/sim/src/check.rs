@@ -4,6 +4,7 @@ mod bounded_memory;
 mod clock_rate;
 mod cluster_clock;
 mod durable_majority;
+mod durable_membership;
 mod durable_promises;
 mod election_safety;
 mod eviction_policy;
@@ -34,6 +35,7 @@ use self::{
 use crate::world::{Disk, DiskLog, Synced};
 
 pub use bounded_memory::{Leftovers, check_sessions};
+pub(crate) use durable_membership::check_durable_membership;
 pub(crate) use eviction_policy::{ProtectedKeys, VOLATILE_PREFIX};
 pub use exactly_once::check_exactly_once;
 pub(crate) use fresh_cache::{CacheRequest, FreshCache};

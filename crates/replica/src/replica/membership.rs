@@ -8,6 +8,8 @@
 //! - Restarts don't break this rule. The write that stores the entry of a change also stores that
 //!   the previous change is committed, and raft-rs doesn't campaign before the previous change is
 //!   applied.
+//! - A member also stores that a change is committed as soon as it knows, so that the new voters
+//!   don't need the old ones after a restart.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

@@ -69,13 +69,18 @@ impl Replica {
                 self.read_index.on_confirmed(&state.request_ctx, Index(state.index), &self.raft, self.now);
             self.send_read_indexes(answers);
         }
-        let mut hard_state = ready.hs().map(convert::hard_state_from_raft);
+        let committed: Vec<_> =
+            ready.take_committed_entries().into_iter().map(convert::entry_from_raft).collect();
+        // A commit index usually waits for the next write, which an idle cluster never makes. But a
+        // member that forgot this one would restart with the old voters, and might need them.
+        let commits_membership = committed.iter().any(Entry::is_membership);
+        let mut hard_state = (ready.hs().is_some() || commits_membership)
+            .then(|| convert::hard_state_from_raft(&self.raft.raft.hard_state()));
         if planted(Mutant::CommitNotPersisted) {
             hard_state.iter_mut().for_each(|state| state.commit = Index(0));
         }
         let snapshot =
             Some(ready.snapshot()).filter(|snapshot| !snapshot.is_empty()).map(convert::snapshot_from_raft);
-        let committed = ready.take_committed_entries();
         let entries = ready.take_entries();
         let withheld = ready.take_persisted_messages();
         let reset_to = snapshot.as_ref().map(|meta| (meta.index, meta.term));
@@ -93,7 +98,7 @@ impl Replica {
             self.writes.install();
             self.outputs.push(Output::InstallSnapshot(meta));
         }
-        let has_write = sync || reset_to.is_some() || !entries.is_empty();
+        let has_write = sync || commits_membership || reset_to.is_some() || !entries.is_empty();
         if has_write {
             self.persist(reset_to, hard_state, entries);
         } else if let Some(hard_state) = hard_state {
@@ -104,7 +109,7 @@ impl Replica {
             self.release(released);
         }
         if !committed.is_empty() {
-            self.apply(committed.into_iter().map(convert::entry_from_raft).collect());
+            self.apply(committed);
         }
     }
 

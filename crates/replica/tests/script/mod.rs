@@ -6,7 +6,7 @@
 //! | line | output |
 //! | --- | --- |
 //! | `write 0+3` | writes three entries after entry 0 to the disk |
-//! | `write term 6` | writes a term or a vote |
+//! | `write term 6` | writes a term, a vote or a commit index |
 //! | `trim to 7` | removes the entries up to 7 from the disk |
 //! | `apply 1-3` | applies the entries 1 to 3 |
 //! | `n2 < append 0+3 commit 0` | sends the same entries to n2, with the commit index |
@@ -53,6 +53,8 @@ pub struct Script {
     pub state_delay_us: u64,
     /// Whether the state machine reports a long write at each tick.
     pub is_in_long_write: bool,
+    /// The commit index in the last write with an fsync that had one.
+    pub stored_commit: Index,
     unapplied: Vec<Entry>,
     /// The number and size of each unfinished write.
     writes: Vec<(u64, usize)>,
@@ -142,6 +144,7 @@ impl Script {
             tick_ms: self::config().tick_ms,
             state_delay_us: 0,
             is_in_long_write: false,
+            stored_commit: Index(0),
             unapplied: Vec::new(),
             writes: Vec::new(),
             log: entries,
@@ -297,9 +300,14 @@ impl Script {
 
     /// The leader n2 sends one entry with this membership. It's committed.
     pub fn commit_membership(&mut self, index: u64, membership: &ConfState) -> Vec<String> {
+        self.append_membership(index, membership, index)
+    }
+
+    /// The leader n2 sends one entry with this membership. The log is committed up to `commit`.
+    pub fn append_membership(&mut self, index: u64, membership: &ConfState, commit: u64) -> Vec<String> {
         let entry =
             Entry { index: Index(self.first + index), data: membership.to_payload(), ..Entry::default() };
-        self.append_entries(vec![entry], index)
+        self.append_entries(vec![entry], commit)
     }
 
     fn append_entries(&mut self, mut entries: Vec<Entry>, commit: u64) -> Vec<String> {
@@ -463,6 +471,9 @@ impl Script {
             lines.push(format!("trim to {}", self.relative(index.0)));
         } else if let Some(hard_state) = persist.hard_state {
             lines.push(format!("write term {}", hard_state.term.0));
+        }
+        if let Some(hard_state) = persist.hard_state.filter(|_| persist.sync) {
+            self.stored_commit = hard_state.commit;
         }
         let bytes = persist.entries.iter().map(|entry| entry.data.len()).sum();
         self.log.extend(persist.entries);

@@ -27,7 +27,7 @@ use super::{
     routes::address,
 };
 use crate::{
-    check::Violation,
+    check::{Violation, check_durable_membership},
     cluster::Server,
     time::{MS, SECOND},
     trace::trace,
@@ -471,6 +471,7 @@ impl World {
         let Group { checks, servers, .. } = &mut self.groups[node.disk.group];
         checks.on_iteration(node.id, status, || node.log_with(outputs))?;
         checks.on_status(status, &node.disk)?;
+        check_durable_membership(outputs, node.running().persists.iter(), &node.disk)?;
         for output in outputs {
             match output {
                 Output::Apply(entries) => {
