@@ -75,6 +75,11 @@ impl<T: Clone + Send + Sync + 'static> Reloaded<T> {
         self.0.borrow().clone()
     }
 
+    /// Whether a change to its files can still replace the value.
+    pub fn follows_files(&self) -> bool {
+        self.0.has_changed().is_ok()
+    }
+
     /// Waits for a reload, and returns the new value. Returns `None` if the value never changes.
     pub async fn changed(&mut self) -> Option<T> {
         self.0.changed().await.ok()?;

@@ -15,6 +15,7 @@ use pontoon_cli_support::{
     terminal::failure::Failure,
 };
 use pontoon_kv::{ClusterTime, Index};
+use pontoon_resp::ErrorCode;
 use tracing::{error, info};
 
 use super::{
@@ -135,7 +136,7 @@ impl Reader<'_> {
             });
             let Err(round) = followed else { continue };
             let answers: Vec<_> = round.errors().filter(|error| !is_dead(error)).collect();
-            let is_refused = !answers.is_empty() && answers.iter().copied().all(is_permanent);
+            let is_refused = !answers.is_empty() && answers.iter().all(|error| self.needs_restart(error));
             self.refused_rounds = if is_refused { self.refused_rounds + 1 } else { 0 };
             if is_refused && (answers.len() == round.0.len() || self.refused_rounds >= REFUSED_ROUNDS) {
                 return Err(Failure::new(format_args!("cannot read the log: {round}")));
@@ -154,6 +155,17 @@ impl Reader<'_> {
             self.shared.pause(ROUND_PAUSE);
         }
         Ok(())
+    }
+
+    /// Whether retrying can't help. A password that has worked may be wrong only while its file is
+    /// being rewritten, and the servers could trim their logs before anyone restarts the archiver.
+    fn needs_restart(&self, error: &ConnectionError) -> bool {
+        let is_reloaded =
+            self.shared.access.login.as_ref().is_some_and(|login| login.password.follows_files());
+        match error.code() {
+            Some(ErrorCode::WrongPass) if is_reloaded && matches!(self.stage, Stage::Following) => false,
+            _ => is_permanent(error),
+        }
     }
 
     /// Resumes from the end of the archive if that is ahead of this reader, or else starts a new

@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
 
 use super::{Archive, ENDS, PATIENT, metric};
-use crate::support::{Cluster, bulk, eventually, run};
+use crate::support::{Cluster, bulk, eventually, run, text};
 
 const SHORT_LOG: [&str; 4] = ["--snapshot-log-bytes", "1MiB", PATIENT[0], PATIENT[1]];
 
@@ -172,4 +172,26 @@ fn a_new_shard_keeps_its_log_for_a_late_archiver() {
     let ended = cluster.run(&["archive", archive.path.to_str().unwrap(), "--new-base"]);
     assert!(!ended.expect(0, &[]).text().contains("has a gap"), "{ended:?}");
     assert_eq!(archive.run("history", &["--key", "a"]).stdout.lines().count(), 30);
+}
+
+#[test]
+fn an_archiver_outlasts_a_half_written_password_file() {
+    let mut cluster = Cluster::start(1, &PATIENT);
+    assert_eq!(cluster.connect(1).ask("ACL SETUSER archiver on >password ~* +@all"), Reply::Ok);
+    let (archive, file) = (Archive::of(&cluster), cluster.path("password"));
+    fs::write(&file, "password").unwrap();
+    let _archiver =
+        archive.start(&cluster, &["--user", "archiver", "--password-file", file.to_str().unwrap()]);
+    fs::write(&file, "pass").unwrap();
+    cluster.wait_until("the archiver has reloaded the file", || archive.log().contains("reloaded"));
+    cluster.kill(1);
+    cluster.restart(1);
+    let refusals = || {
+        let info = text(&cluster.connect(1).ask("INFO stats"));
+        info.lines().find_map(|line| line.strip_prefix("acl_access_denied_auth:")?.parse::<u32>().ok())
+    };
+    cluster.await_leader();
+    cluster.wait_until("the archiver has kept trying", || refusals().unwrap() >= 40);
+    fs::write(&file, "password").unwrap();
+    archive.await_writes(&cluster);
 }
