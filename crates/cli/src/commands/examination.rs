@@ -127,8 +127,8 @@ fn correct(problem: &Problem, witness: &Diagnosis, running: &BTreeSet<u64>) -> P
     match (problem.cause, problem.server) {
         (Cause::Silent, Some(server)) if running.contains(&server) => {
             let sentence = format!(
-                "Server {server} is running, but server {} can't hear from it: check the network and the \
-                 firewall rules for the peer ports.",
+                "Server {server} is running, but server {} can't hear from it: if server {server}'s log \
+                 shows no refused connection, check the network and the firewall rules for the peer ports.",
                 witness.server
             );
             Problem::new(Cause::CutOff, sentence, ping_from(server)).of(server)
