@@ -95,6 +95,13 @@ WRITES = [
     ("`JSON.DEL` with a pattern", 100_000, DOCUMENT, command('JSON.DEL doc $[?(@.name=~"[a-z]+-9")]')),
 ]
 
+# Writes whose steps may be arbitrarily cheap, with the reason. They still must not be too expensive.
+OVERCHARGED = {
+    "script: `BITCOUNT` of 1 MiB": "is priced by the bytes that it reads, which a CPU with fast memory counts much sooner",
+    "`BITOP`": "is priced by the bytes that it reads, which a CPU with fast memory and wide vectors combines much sooner",
+}
+assert OVERCHARGED.keys() <= {title for title, *_ in WRITES}, "an exemption names no write"
+
 
 def usage(cluster):
     """Returns the server's steps so far, and the CPU time of its apply thread in µs."""
@@ -121,7 +128,7 @@ def measure(options, count, fill, write):
 
 
 def table(options):
-    rows, prices = [], []
+    rows, prices = [], {}
     for title, count, fill, write in WRITES:
         if not re.search(options.only, title.replace("`", "")):
             continue
@@ -129,12 +136,14 @@ def table(options):
         count = max(1, int(count * options.scale))
         runs = sorted((measure(options, count, fill, write) for _ in range(options.runs)), key=lambda run: run[1])
         steps, micros, steps_max = runs[len(runs) // 2]
-        prices.append(micros / steps)
-        rows.append({"write": title, "elements": f"{count:,}", "steps": f"{steps:,.0f}", "CPU time, ms": f"{micros / 1000:,.0f}", "µs per step": f"{prices[-1]:.2f}"})
-    ratio, seconds = max(prices) / min(prices), max(prices) * steps_max / 1e6
+        prices[title] = micros / steps
+        rows.append({"write": title, "elements": f"{count:,}", "steps": f"{steps:,.0f}", "CPU time, ms": f"{micros / 1000:,.0f}", "µs per step": f"{prices[title]:.2f}"})
+    highest = max(prices.values())
+    lowest = min((price for title, price in prices.items() if title not in OVERCHARGED), default=highest)
+    ratio, seconds = highest / lowest, highest * steps_max / 1e6
     text = f"""{markdown(rows)}
 
-The most expensive step takes {ratio:.1f} times as long as the cheapest.
+The most expensive step takes {ratio:.1f} times as long as the cheapest one that isn't exempt.
 At that rate, the default of {steps_max:,} steps takes {seconds:.1f} s."""
     if (ratio > RATIO_MAX or seconds > SECONDS_MAX) and not options.short:
         raise Missed(text)
