@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use pontoon_kv::{
-    Command, CommandError, DiskSpace, EvictionPolicy, FeatureLevel, Limits, Outcome, Reply, fuzz::dry_run,
-    rdb::member_hash,
+    Command, CommandError, Database, DiskSpace, EvictionPolicy, FeatureLevel, Limits, Outcome, Reply,
+    fuzz::dry_run, rdb::member_hash,
 };
 
 use super::{array, assert_refused, execute_with, group_with};
@@ -66,7 +66,7 @@ fn a_write_indexes_the_names_in_an_old_root() {
 fn conversion_waits_until_there_is_space() {
     let text = object(&array("1", 20_000), 1);
     // The last quota leaves room for indexing the root, but not for splitting the array.
-    for (disk_space, quota) in [(DiskSpace::Low, 0), (DiskSpace::Enough, 1_000), (DiskSpace::Enough, 50_000)]
+    for (disk_space, quota) in [(DiskSpace::Low, 0), (DiskSpace::Enough, 1_000), (DiskSpace::Enough, 100_000)]
     {
         let group = &mut upgraded(&text);
         let size = group.read("MEMORY USAGE k");
@@ -79,6 +79,25 @@ fn conversion_waits_until_there_is_space() {
         set_quota(group, 0, 1 << 20, EvictionPolicy::NoEviction);
         group.run("JSON.NUMINCRBY k $.k0[5] 1");
         assert!(is_cheap(group, "$.k0[5]"));
+    }
+}
+
+#[test]
+fn conversion_leaves_half_of_a_database_free() {
+    let size = |group: &Group| group.machine.database_bytes(Database::FIRST).unwrap();
+    for policy in EvictionPolicy::ALL {
+        for percent_full in [95, 62, 40, 10] {
+            let group = &mut upgraded(&object(&object("1", 1_000), 8));
+            let before = size(group);
+            let quota = before * 100 / percent_full;
+            set_quota(group, 0, quota, policy);
+            group.run("EXPIRE k 1000");
+            for number in 0..8 {
+                assert_eq!(group.run(&format!("JSON.SET k k{number}.k7 2")), Reply::Ok);
+            }
+            assert!(size(group) <= before.max(quota / 2), "{policy:?}, {percent_full}%: {}", size(group));
+            assert_eq!(size(group) > before, percent_full < 50, "{policy:?}, {percent_full}%");
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! Splitting takes extra space, so it's skipped if the disks or the database are short of room.
 //! *Converting* a value that was stored unsplit is work that the client hasn't asked for, so it has
-//! an allowance of its own, on top of the request's budget.
+//! an allowance of its own, on top of the request's budget, and stops far below the size limit.
 
 use std::mem;
 
@@ -11,7 +11,10 @@ use bytes::Bytes;
 use super::Call;
 use crate::{
     Failure, FeatureLevel,
-    data::collection::{Collection, Document, Kind, Layout, Style},
+    data::{
+        collection::{Collection, Document, Kind, Layout, Style},
+        counts::Counts,
+    },
     store::layout::CHUNK_BYTES,
 };
 
@@ -20,6 +23,9 @@ const GROWTH_MAX: u64 = 4;
 /// A request may spend one part in this many of `write-memory-max` on conversions. By default, that
 /// covers an entry of `value-bytes-max`.
 const ALLOWANCE_PARTS: u64 = 8;
+/// Conversions may fill a database up to one part in this many of its size limit. The rest belongs
+/// to the user's data, so a conversion never starts an eviction.
+const QUOTA_PARTS: u64 = 2;
 /// Memory for indexing a member: its share of the index, and its entry in a leaf of level 1.
 const INDEX_BYTES: u64 = 48;
 const ENTRY_BYTES: u64 = 260;
@@ -96,25 +102,36 @@ impl Call<'_, '_> {
         Layout { text_bytes_max: CHUNK_BYTES, style }
     }
 
-    /// Whether the database can grow by this much without becoming full. Room that the request has
-    /// made itself doesn't count, because a request that began in a full database must not grow it.
+    /// Whether the database can grow by this much without becoming full. A cache usually can,
+    /// because it's expected to evict keys for new data.
     fn has_room_for(&mut self, bytes: u64) -> Result<bool, Failure> {
+        let (database, limits) = (self.database(), self.limits);
+        self.has_room(|mut counts| {
+            counts.bytes = counts.bytes.saturating_add(bytes);
+            counts.persistent_bytes = counts.persistent_bytes.saturating_add(bytes);
+            !counts.is_full(database, limits, false)
+        })
+    }
+
+    /// Whether the disks have room, and the database `fits` if it has a size limit. Room that the
+    /// request has made doesn't count, because one that began in a full database must not grow it.
+    fn has_room(&mut self, fits: impl Fn(Counts) -> bool) -> Result<bool, Failure> {
         let (database, limits, state) = (self.database(), self.limits, self.log());
         if state.entry.disks_full() || limits.quotas.of(database).bytes_max == 0 {
             return Ok(!state.entry.disks_full());
         }
-        Ok([state.counts_before_request(database)?, state.counts(database)?].into_iter().all(|mut counts| {
-            counts.bytes = counts.bytes.saturating_add(bytes);
-            counts.persistent_bytes = counts.persistent_bytes.saturating_add(bytes);
-            !counts.is_full(database, limits, false)
-        }))
+        Ok(fits(state.counts_before_request(database)?) && fits(state.counts(database)?))
     }
 
     /// A request with a reduced step limit converts nothing, because that limit can't be extended.
     fn may_convert(&mut self, bytes: u64) -> Result<bool, Failure> {
-        Ok(self.budget.step_limit.is_none()
-            && self.budget.converted_bytes + bytes <= self.limits.write_memory_max / ALLOWANCE_PARTS
-            && self.has_room_for(bytes)?)
+        // The database's size lacks the earlier conversions in a document that isn't saved yet.
+        let total_bytes = self.budget.converted_bytes + bytes;
+        if self.budget.step_limit.is_some() || total_bytes > self.limits.write_memory_max / ALLOWANCE_PARTS {
+            return Ok(false);
+        }
+        let bytes_max = self.limits.quotas.of(self.database()).bytes_max / QUOTA_PARTS;
+        self.has_room(|counts| counts.bytes.saturating_add(total_bytes) <= bytes_max)
     }
 
     /// Runs `work`, and extends the request's budget by the steps and the memory that it takes.
