@@ -122,6 +122,34 @@ fn a_request_converts_no_more_than_its_allowance() {
 }
 
 #[test]
+fn a_long_slice_costs_about_as_much_as_the_whole_array() {
+    let group = &mut Group::new();
+    group.run(&format!("JSON.SET k $ '{}'", object(&array("7,8,9", 10_000), 1)));
+    let whole = steps(group, "JSON.NUMINCRBY k $.k0[*] 1");
+    let values = " 1".repeat(30_000);
+    for request in [
+        "CLEAR k $.k0[10:]",
+        "SET k $.k0[10:] 1234",
+        "NUMINCRBY k $.k0[10:] 1",
+        "DEL k $.k0[11:-11:2]",
+        &format!("ARRAPPEND k $.k0{values}"),
+        &format!("ARRINSERT k $.k0 777{values}"),
+    ] {
+        let slice = steps(group, &format!("JSON.{request}"));
+        assert!(slice <= whole + whole / 8, "{request:.30}: {slice} steps instead of {whole}");
+    }
+}
+
+#[test]
+fn a_full_database_accepts_overwriting_a_long_slice() {
+    let group = &mut group_with(&object(&array("1", 10_000), 1));
+    let size = group.read("MEMORY USAGE k");
+    set_quota(group, 0, 1_000, EvictionPolicy::NoEviction);
+    assert_eq!(group.run("JSON.SET k $.k0[10:] 2"), Reply::Ok);
+    assert_eq!(group.read("MEMORY USAGE k"), size);
+}
+
+#[test]
 fn a_document_can_be_larger_than_the_budget_of_a_write() {
     let group = &mut Group::new();
     let text = object(&object(&list(9 << 20), 1), 2);

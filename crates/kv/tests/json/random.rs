@@ -7,7 +7,7 @@ use pontoon_kv::{
 };
 use pontoon_random::short_or_long;
 
-use super::execute_with;
+use super::{array, execute_with};
 use crate::common::*;
 
 /// `@` is a path, `#` an index, `&` a value, and `%` a patch.
@@ -194,6 +194,58 @@ fn splitting_changes_no_reply_and_leaks_no_record() {
             }
         }
         twins.serve("DEL k other");
+        twins.each(|group| {
+            free_all(&mut group.machine);
+            assert_eq!(group.pairs(CHUNK), []);
+        });
+    });
+}
+
+/// The arrays have several leaves, whose tiny elements are mixed with long and split ones.
+#[test]
+fn splitting_barely_raises_the_cost_of_a_long_slice() {
+    for_seeds(0..short_or_long(8, 300), |seed| {
+        let rng = &mut Rng::new(seed);
+        let (rarity, len) = (*rng.pick(&[300, 3_000, 1 << 30]), 2_000 + rng.index(8_000));
+        let element = |rng: &mut Rng| match rng.below(rarity) {
+            0 => format!("\"{}\"", "x".repeat(*rng.pick(&[300, 1_790, 1_791, 5_000]))),
+            1 if rng.one_in(4) => array("1", 2_100),
+            _ => rng.below(12).to_string(),
+        };
+        let groups = [usize::MAX, 4096].map(|bytes| (Group::new(), bytes));
+        let twins = &mut Twins { groups, disk_space: DiskSpace::Enough };
+        let elements = Vec::from_iter((0..len).map(|_| element(rng))).join(",");
+        let (path, text) = match rng.one_in(3) {
+            true => ("$", format!("[{elements}]")),
+            false => ("$.a", format!(r#"{{"a":[{elements}]}}"#)),
+        };
+        assert_eq!(twins.serve(&format!("JSON.SET k $ {text}")), Reply::Ok);
+        let mut text_bytes = text.len();
+        for _ in 0..10 {
+            let start = *rng.pick(&[0, 1, len / 3]);
+            let slice =
+                format!("{path}[{start}:-{}:{}]", 1 + rng.index(len / 3), rng.pick(&[1, 1, 2, 7, 900]));
+            let values = Vec::from_iter((0..=rng.index(len / 2)).map(|_| element(rng))).join(" ");
+            let request = match rng.below(7) {
+                0 => format!("CLEAR k {slice}"),
+                1 => format!("SET k {slice} {}", rng.pick(&["1", "12345678"])),
+                2 => format!("NUMINCRBY k {slice} 995"),
+                3 => format!("DEL k {slice}"),
+                4 => format!("MERGE k {slice} 7"),
+                5 => format!("ARRAPPEND k {path} {values}"),
+                _ => format!("ARRINSERT k {path} {start} {values}"),
+            };
+            twins.disk_space = if rng.one_in(5) { DiskSpace::Low } else { DiskSpace::Enough };
+            let before = twins.each(|group| group.machine.steps());
+            twins.serve(&format!("JSON.{request}"));
+            let after = twins.each(|group| group.machine.steps());
+            let [unsplit, split] = [0, 1].map(|twin| after[twin] - before[twin]);
+            // Joining the elements into a text takes a fraction of a step for each.
+            let joining = (text_bytes + request.len()) as u64 / 10;
+            assert!(split < 2 * unsplit + joining, "{request:.50}: {unsplit} and {split} steps");
+            text_bytes = string(twins.serve("JSON.GET k")).len();
+        }
+        twins.serve("DEL k");
         twins.each(|group| {
             free_all(&mut group.machine);
             assert_eq!(group.pairs(CHUNK), []);

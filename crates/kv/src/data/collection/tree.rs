@@ -14,8 +14,11 @@ use std::ops::{Deref, Range};
 
 use bytes::Bytes;
 
-pub(super) use self::build::{Builder, SORT_ELEMENTS, Sorter};
 pub(crate) use self::cursor::Cursor;
+pub(super) use self::{
+    build::{Builder, SORT_ELEMENTS, Sorter},
+    edit::Patch,
+};
 use super::{
     Record, Records,
     page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Item, Node, Value, items},

@@ -1,6 +1,6 @@
 //! Changes to the children of a split container.
 
-use std::ops::Range;
+use std::{iter, mem, ops::Range};
 
 use bytes::Bytes;
 
@@ -13,11 +13,20 @@ use crate::{
     Failure,
     data::collection::{
         Direction, Records,
-        page::{At, Value, items},
+        page::{At, Value, WIDE_SHORT_BYTES_MAX, items, put_short},
         pages::Pages,
+        tree::Patch,
     },
     redis::json::label_len,
 };
+
+impl Layout {
+    /// Whether a child can be written together with its neighbors, because its text goes into their
+    /// leaf as it is. The prices of level 1 are those of one change per child.
+    fn may_batch(self, text: &[u8]) -> bool {
+        self.style != Style::Level1 && text.len() <= self.text_bytes_max.min(WIDE_SHORT_BYTES_MAX)
+    }
+}
 
 impl Stored {
     /// See [`Document::splice`](super::Document::splice).
@@ -34,13 +43,91 @@ impl Stored {
             return self.splice_members(records, pages, start, old, new, layout);
         }
         self.remove(records, pages, start + new.len() as u64..start + old.len() as u64, layout)?;
-        for (at, text) in new.iter().enumerate().filter(|(at, text)| old.get(*at) != Some(text)) {
-            match at < old.len() {
-                true => self.replace(records, pages, start + at as u64, text, layout)?,
-                false => self.insert(records, pages, start + at as u64, &[], text, layout)?,
-            }
+        let mut at = 0;
+        while let Some(text) = new.get(at) {
+            let position = start + at as u64;
+            at += match old.get(at) {
+                Some(same) if same == text => 1,
+                Some(_) => self.replace_run(records, pages, position, &old[at..], &new[at..], layout)?,
+                None => self.insert_run(records, pages, position, &new[at..], layout)?,
+            };
         }
         Ok(())
+    }
+
+    /// Replaces the child at a position, and as many of the following ones as one change of its
+    /// leaf can cover. Returns their number, including those whose text stays the same.
+    fn replace_run(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        position: u64,
+        old: &[&[u8]],
+        new: &[&[u8]],
+        layout: Layout,
+    ) -> Result<usize, Failure> {
+        let (mut count, mut removed_bytes, mut added_bytes, mut longest) = (0, 0, 0, 0);
+        if old.len().min(new.len()) > 1 && layout.may_batch(new[0]) {
+            let at = At::Entry(position);
+            self.tree.patch(records, pages, at, &mut |leaf, page| {
+                let mut patch = Patch::default();
+                for (item, (old, new)) in leaf.items_from(page, at)?.zip(iter::zip(old, new)) {
+                    let (item, _) = item?;
+                    match item.short_value() {
+                        _ if old == new => patch.items.extend_from_slice(&page[item.range.clone()]),
+                        Ok(value)
+                            if !is_split(value)
+                                && layout.may_batch(new)
+                                && patch.has_room_for(new.len().saturating_sub(value.len())) =>
+                        {
+                            put_short(&mut patch.items, item.key, new, None);
+                            removed_bytes += value.len() as u64;
+                            added_bytes += new.len() as u64;
+                            longest = new.len().max(longest);
+                        }
+                        _ => break,
+                    }
+                    patch.old_bytes += item.range.len();
+                    count += 1;
+                }
+                Ok(patch)
+            })?;
+        }
+        if count == 0 {
+            return self.replace(records, pages, position, new[0], layout).map(|()| 1);
+        }
+        records.check_length(longest as u64)?;
+        self.resize(removed_bytes, added_bytes);
+        records.spend_on_elements(count as u64).map(|()| count)
+    }
+
+    /// Inserts the first of these children, and as many more as one change of a leaf can cover.
+    /// Returns their number.
+    fn insert_run(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        position: u64,
+        new: &[&[u8]],
+        layout: Layout,
+    ) -> Result<usize, Failure> {
+        if !matches!(new, [first, second, ..] if layout.may_batch(first) && layout.may_batch(second)) {
+            return self.insert(records, pages, position, &[], new[0], layout).map(|()| 1);
+        }
+        let mut patch = Patch::default();
+        for text in new.iter().take_while(|text| layout.may_batch(text)) {
+            if !patch.has_room_for(text.len()) {
+                break;
+            }
+            records.spend_on_elements(1)?;
+            records.check_length(text.len() as u64)?;
+            put_short(&mut patch.items, &[], text, None);
+            patch.added += 1;
+            self.resize(0, text.len() as u64);
+        }
+        let count = patch.added as usize;
+        self.tree.patch(records, pages, At::Gap(position, &[]), &mut |_, _| Ok(mem::take(&mut patch)))?;
+        Ok(count)
     }
 
     /// Replaces the child at a position. A member of an indexed object must keep its name.

@@ -28,6 +28,26 @@ struct Changed {
     edge: Edge,
 }
 
+/// A change to consecutive items of one leaf, for [`Tree::patch`].
+#[derive(Default)]
+pub(in crate::data::collection) struct Patch {
+    /// Size of the items that are replaced.
+    pub(in crate::data::collection) old_bytes: usize,
+    pub(in crate::data::collection) items: Vec<u8>,
+    /// Number of entries that the leaf gains.
+    pub(in crate::data::collection) added: u64,
+}
+
+/// Callback that derives a patch from a leaf.
+type MakePatch<'m> = &'m mut dyn FnMut(Node, &[u8]) -> Result<Patch, Fault>;
+
+impl Patch {
+    /// Whether the leaf may grow by this much more. Beyond that, one split might not be enough.
+    pub(in crate::data::collection) fn has_room_for(&self, bytes: usize) -> bool {
+        self.items.len() + bytes <= self.old_bytes + page::WIDE_SHORT_BYTES_MAX
+    }
+}
+
 impl Tree {
     /// Creates a tree from all of its entries, which must be in order.
     pub(in crate::data::collection) fn build(
@@ -131,6 +151,23 @@ impl Tree {
         Ok(old)
     }
 
+    /// Changes the items from a place on, as far as they are in one leaf, for about the price of
+    /// changing one. The tree must be wide, and the caller must charge for the items that it makes.
+    pub(in crate::data::collection) fn patch(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        at: At,
+        make: MakePatch,
+    ) -> Result<(), Failure> {
+        assert!(self.is_wide, "a patch fits only the leaves of a wide tree");
+        records.spend_on_elements(CHANGE_ELEMENTS)?;
+        match self.patch_below(records, pages, self.root(), at, make)? {
+            Some(changed) => self.fit_root(records, pages, changed),
+            None => Ok(()),
+        }
+    }
+
     /// Removes the entries at these positions. The work grows with the number of their pages.
     pub(in crate::data::collection) fn cut(
         &mut self,
@@ -186,6 +223,37 @@ impl Tree {
         let len = node.len + u64::from(!new.is_empty()) - u64::from(old.is_some());
         let bytes = self.splice(records, pages, node, range, new)?;
         Ok((old, Some(Changed { bytes, len, edge })))
+    }
+
+    /// Returns the node's page if that has changed.
+    fn patch_below(
+        &mut self,
+        records: &mut impl Records,
+        pages: &mut Pages,
+        node: Node,
+        at: At,
+        make: MakePatch,
+    ) -> Result<Option<Changed>, Failure> {
+        let page = self.read(records, pages, node)?;
+        if node.height > 0 {
+            let (child, item) = node.descend(&page, at)?;
+            let changed = self.patch_below(records, pages, child, at, make)?;
+            let changed = changed.filter(|below| below.len != child.len || self.overflows(child, *below));
+            return changed.map(|below| self.update(records, pages, node, child, item, below)).transpose();
+        }
+        node.check_len(&page)?;
+        let (position, found) = node.find(&page, at, true)?;
+        let start = found.map_or_else(|gap| gap, |item| item.range.start);
+        let Patch { old_bytes, items, added } = make(node, &page)?;
+        let range = start..start + old_bytes;
+        let is_changed = page[range.clone()] != items;
+        records.spend_on_elements(node.len / 8)?;
+        if !is_changed {
+            return Ok(None);
+        }
+        let edge = if position == self.len { Edge::Last } else { Edge::Inside };
+        let bytes = self.splice(records, pages, node, range, &items)?;
+        Ok(Some(Changed { bytes, len: node.len + added, edge }))
     }
 
     fn cut_below(
