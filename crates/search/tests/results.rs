@@ -74,18 +74,22 @@ fn textbook_score(all: &[Vec<&str>], document: &[&str], stem: &str) -> f64 {
 
 #[test]
 fn a_rare_word_ranks_first_although_old_documents_differ() {
-    let mut index = MemoryIndex::new("a TEXT b TEXT c TEXT");
+    let mut index = MemoryIndex::new("a TEXT b TEXT c TEXT n NUMERIC");
     for id in 0..5000 {
-        index.insert(
-            id,
-            match id {
-                ..1100 => "a hat b x c x",
-                1100..2200 => "a hat b hat c hat",
-                _ => "a new b new c new",
-            },
-        );
+        let words = match id {
+            ..1100 => "a hat b x c x",
+            1100..2200 => "a hat b hat c hat",
+            _ => "a new b new c new",
+        };
+        index.insert(id, &format!("{words} n {id}"));
     }
     assert_eq!(index.search("hat|new NOCONTENT LIMIT 0 1"), "5000: 1100");
+    // The small sample of a selective query is rough, but doesn't make the word seem ubiquitous.
+    let [broad, selective] = ["hat", "`hat @n:[1100 1109]`"].map(|query| {
+        let reply = index.search(&format!("{query} WITHSCORES NOCONTENT LIMIT 0 1"));
+        reply.rsplit(' ').next().unwrap().parse::<f64>().unwrap()
+    });
+    assert!(selective > 0.6 * broad, "{selective} and {broad}");
 }
 
 #[test]
@@ -94,19 +98,24 @@ fn a_word_counts_once_per_remaining_document() {
         let rng = &mut Rng::new(seed);
         // The overlap of long lists is estimated.
         let (count, tolerance) = if seed % 6 == 0 { (6000, 0.1) } else { (20 + rng.below(500), 0.001) };
-        let mut index = MemoryIndex::new("title TEXT body TEXT category TEXT");
-        let (mut ids, mut documents) = (Vec::new(), Vec::new());
+        let mut index = MemoryIndex::new("title TEXT body TEXT category TEXT n NUMERIC");
+        let (mut ids, mut documents, mut removed) = (Vec::new(), Vec::new(), Vec::new());
         for id in 0..count {
             let topic = *rng.pick(&[["shoe", "shoe", "shoes"], ["hat", "hats", "new"], ["new", "red", "x"]]);
             let fields = [(); 3].map(|()| Vec::from_iter((0..=rng.below(3)).map(|_| *rng.pick(&topic))));
             let [title, body, category] = fields.each_ref().map(|words| words.join(" "));
-            index.insert(id, &format!("title `{title}` body `{body}` category `{category}`"));
+            index.insert(id, &format!("title `{title}` body `{body}` category `{category}` n {id}"));
             if rng.one_in(if topic[0] == "hat" { 2 } else { 20 }) {
-                index.change(id, None);
+                removed.push(id);
             } else {
                 ids.push(id);
                 documents.push(fields.concat());
             }
+        }
+        index.search("`(shoe|hat|new) @n:[10 19]` NOCONTENT");
+        assert!(index.usage.postings < 2_000, "{:?}", index.usage);
+        for id in removed {
+            index.change(id, None);
         }
         for stem in ["shoe", "hat", "new"] {
             let reply = index.run_every_plan(search, &format!("{stem} WITHSCORES NOCONTENT"));
@@ -116,6 +125,16 @@ fn a_word_counts_once_per_remaining_document() {
                 let document = &documents[ids.binary_search(&id.parse().unwrap()).unwrap()];
                 let expected = textbook_score(&documents, document, stem);
                 assert!((score.parse::<f64>().unwrap() - expected).abs() < tolerance, "{expected}: {reply}");
+            }
+
+            // A selective query takes a small sample, however long the lists are.
+            let first = rng.below(count);
+            let query = format!("`{stem} @n:[{first} {}]` WITHSCORES NOCONTENT", first + 9);
+            let reply = index.run_every_plan(search, &query);
+            for [id, score] in Vec::from_iter(reply.split(' ').skip(1)).as_chunks().0 {
+                let document = &documents[ids.binary_search(&id.parse().unwrap()).unwrap()];
+                let expected = textbook_score(&documents, document, stem);
+                assert!((score.parse::<f64>().unwrap() / expected - 1.0).abs() < 0.4, "{expected}: {reply}");
             }
         }
     });

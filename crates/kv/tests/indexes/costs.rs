@@ -60,6 +60,28 @@ fn a_selective_query_in_the_log_ignores_other_documents() {
 }
 
 #[test]
+fn a_selective_query_samples_little_of_a_common_word() {
+    let mut group = Group::new();
+    run(&mut group, "FT.CREATE i SCHEMA user TAG n NUMERIC a TEXT b TEXT c TEXT d TEXT");
+    let document = |n: usize| {
+        let [a, b, c, d] = [2, 3, 5, 7].map(|period| if n % period == 0 { "hats cats" } else { "hat cat" });
+        command(&format!("HSET d{n} user u{} n {n} a '{a} w{}' b '{b}' c '{c}' d '{d}'", n % 200, n % 200))
+    };
+    for first in (0..2_000).step_by(100) {
+        apply(&mut group, (first..first + 100).map(document));
+    }
+    settle(&mut group);
+    for query in
+        ["'@user:{u7} (hat|cat)'", "'@n:[10 19] (hat|cat)'", "'w7 (hat|cat)'", "hat|cat INKEYS 2 d1 d2"]
+    {
+        let line = format!("FT.SEARCH i {query} NOCONTENT DIALECT 2");
+        let [ranked, counted] =
+            [10, 0].map(|page| steps_in_log(&mut group, &format!("{line} LIMIT 0 {page}")));
+        assert!(ranked < counted + 400, "{query}: {ranked} steps, and {counted} without scores");
+    }
+}
+
+#[test]
 fn a_query_that_needs_the_planner_stays_out_of_the_log() {
     let mut group = library(500);
     run(&mut group, "PEXPIRE d0 100");

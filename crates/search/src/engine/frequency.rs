@@ -3,22 +3,92 @@
 //! Queries inside writes use this module too, so **what it reads, charges and returns can change
 //! only with a feature level.**
 
-use super::context::Context;
-use crate::{Meter, Result};
+use super::{context::Context, selection::Keys};
+use crate::{Meter, Node, Result, list};
 
-/// Number of postings of each list from which the overlap of lists is measured. Reading them all
-/// would make a query with a narrow filter as slow as its most common word.
-const SAMPLE: usize = 1024;
+/// Number of postings of each list from which the overlap of lists is measured, per document that
+/// the query may match. A fixed number would dominate the cost of a query with a narrow filter.
+const SAMPLE_PER_MATCH: u64 = 4;
+const SAMPLE_MIN: u64 = 64;
+const SAMPLE_MAX: u64 = 1024;
 /// Number of places that a sample is spread over, because old and new documents may differ.
-const WINDOWS: usize = 8;
+const WINDOWS_MIN: u64 = 2;
+const WINDOWS_MAX: u64 = 8;
+/// A sample gets another window for this many postings. Finding one costs as much as reading them.
+const POSTINGS_PER_WINDOW: u64 = 64;
 /// Number of postings that are searched for removed documents at once.
 const BATCH: usize = 64;
 /// Memory of an id, in a vector that grows by doubling.
 const ID_BYTES: usize = 16;
 
+/// The size of a query's samples. It depends only on the query and on the lengths of lists, so all
+/// plans and all pages get the same scores.
+pub(super) struct SampleSize<'q> {
+    query: &'q Node,
+    matches_max: u64,
+    /// Computed on first use, because most queries need no sample.
+    postings: Option<u64>,
+}
+
+impl<'q> SampleSize<'q> {
+    pub(super) fn new(query: &'q Node, keys: Option<&Keys>) -> Self {
+        let matches_max = keys.map_or(u64::MAX, |keys| keys.len() as u64).min(SAMPLE_MAX / SAMPLE_PER_MATCH);
+        SampleSize { query, matches_max, postings: None }
+    }
+
+    /// Returns the number of postings to read of each list, if the longest has this many.
+    fn postings(&mut self, context: &mut Context, longest: u64) -> Result<u64> {
+        if longest <= SAMPLE_MIN {
+            return Ok(SAMPLE_MIN);
+        }
+        if let Some(postings) = self.postings {
+            return Ok(postings);
+        }
+        let matches = bound_matches(context, self.query, self.matches_max)?;
+        Ok(*self.postings.insert((matches * SAMPLE_PER_MATCH).max(SAMPLE_MIN)))
+    }
+}
+
+/// Returns an upper bound of a node's stored matches, or `limit` if that is lower.
+fn bound_matches(context: &mut Context, node: &Node, limit: u64) -> Result<u64> {
+    context.spend(2)?;
+    match node {
+        Node::Nothing => Ok(0),
+        Node::Term(term) => sum_up_to(limit, &term.lists, |name, _| context.list_len(name)),
+        Node::Range { field, orders } => {
+            Ok(context.index.count(&list::ordered(*field), orders.clone())?.min(limit))
+        }
+        Node::Geo { field, circle } => {
+            Ok(context.index.count(&list::ordered(*field), circle.orders())?.min(limit))
+        }
+        Node::Or(children) => sum_up_to(limit, children, |child, rest| bound_matches(context, child, rest)),
+        Node::And(_) | Node::Near { .. } | Node::Weighted(..) => {
+            node.children().iter().try_fold(limit, |limit, child| bound_matches(context, child, limit))
+        }
+        _ => Ok(limit),
+    }
+}
+
+/// Adds up the counts of parts until they reach `limit`. `count` also gets the rest of the limit.
+fn sum_up_to<T>(limit: u64, parts: &[T], mut count: impl FnMut(&T, u64) -> Result<u64>) -> Result<u64> {
+    let mut rest = limit;
+    for part in parts {
+        if rest == 0 {
+            break;
+        }
+        rest = rest.saturating_sub(count(part, rest)?);
+    }
+    Ok(limit - rest)
+}
+
 /// Counts the remaining documents in lists with these names and lengths. The result is an estimate
-/// if several lists have documents, and one of them is longer than [`SAMPLE`].
-pub(super) fn document_frequency(context: &mut Context, names: &[Vec<u8>], lengths: &[u64]) -> Result<f64> {
+/// if several lists have documents, and one of them is longer than the sample.
+pub(super) fn document_frequency(
+    context: &mut Context,
+    size: &mut SampleSize,
+    names: &[Vec<u8>],
+    lengths: &[u64],
+) -> Result<f64> {
     let lists = || names.iter().zip(lengths).filter(|(_, length)| **length > 0);
     let (mut postings, mut longest) = (0, 0);
     for (name, length) in lists() {
@@ -30,21 +100,26 @@ pub(super) fn document_frequency(context: &mut Context, names: &[Vec<u8>], lengt
         return Ok(postings as f64);
     }
 
-    if lengths.iter().all(|length| *length <= SAMPLE as u64) {
-        let sample = sample(context, names, lengths, 0, SAMPLE + 1)?;
+    let length_max = lengths.iter().copied().fold(0, u64::max);
+    let size = size.postings(context, length_max)?;
+    if length_max <= size {
+        let sample = sample(context, names, lengths, 0, size as usize + 1)?;
         return Ok(sample.documents as f64);
     }
 
-    // Each window stands for an equal part of all postings, and starts in the middle of it.
-    let part = lengths.iter().fold(0, |sum: u64, length| sum.saturating_add(*length)) / WINDOWS as u64;
-    let (mut position, mut ratios) = (part / 2, Vec::new());
+    // Each window stands for an equal part of all postings, and starts later in its part than the
+    // previous one. Otherwise, lists of equal length could all be sampled at the same documents.
+    let windows = (size / POSTINGS_PER_WINDOW).clamp(WINDOWS_MIN, WINDOWS_MAX);
+    let part = lengths.iter().fold(0, |sum: u64, length| sum.saturating_add(*length)) / windows;
+    let shift = part / (windows + 1);
+    let (mut position, mut ratios) = (shift, Vec::new());
     for (name, length) in lists() {
         while position < *length {
             let first =
                 context.index.postings_at(name, position..position + 1)?.first().map_or(0, |it| it.id);
-            let sample = sample(context, names, lengths, first, SAMPLE / WINDOWS)?;
+            let sample = sample(context, names, lengths, first, (size / windows) as usize)?;
             ratios.extend((sample.postings > 0).then(|| sample.documents as f64 / sample.postings as f64));
-            position = position.saturating_add(part);
+            position = position.saturating_add(part + shift);
         }
         position -= length;
     }

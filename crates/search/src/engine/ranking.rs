@@ -9,6 +9,7 @@ use super::{
     context::Context,
     cursor::{END, ListCursor},
     distance::document_matches,
+    frequency::SampleSize,
     score::{half_frequency, rarity, term_score},
 };
 use crate::{Error, FieldKind, Meter, Node, Result, Statistics, list, posting::split_word_value};
@@ -57,13 +58,14 @@ impl<'q> Ranker<'q> {
         context: &mut Context,
         query: &'q Node,
         statistics: Statistics,
+        sample_size: &mut SampleSize,
     ) -> Result<Option<Self>> {
         if context.postings_worth(1) == 0 || list_count(context, query).is_none_or(|count| count > LISTS_MAX)
         {
             return Ok(None);
         }
         let mut lists = Vec::new();
-        let formula = Formula::new(context, query, statistics, &mut lists)?;
+        let formula = Formula::new(context, query, statistics, sample_size, &mut lists)?;
         let first_ids = lists.iter().map(|list| list.cursor.current().map_or(END, |posting| posting.id));
         let next_ids = first_ids.zip(0..).map(Reverse).collect();
         let lengths = ListCursor::open(context, list::ALL)?;
@@ -190,6 +192,7 @@ impl<'q> Formula<'q> {
         context: &mut Context,
         node: &'q Node,
         statistics: Statistics,
+        sample_size: &mut SampleSize,
         lists: &mut Vec<List>,
     ) -> Result<Self> {
         context.hold(FORMULA_BYTES)?;
@@ -200,7 +203,7 @@ impl<'q> Formula<'q> {
             let cursors =
                 term.iter().map(|name| ListCursor::open(context, name)).collect::<Result<Vec<_>>>()?;
             let lengths = Vec::from_iter(cursors.iter().map(|cursor| cursor.len));
-            let rarity = rarity(context, statistics, term, &lengths)?;
+            let rarity = rarity(context, statistics, sample_size, term, &lengths)?;
             for (name, cursor) in term.iter().zip(cursors) {
                 let weight = match context.schema.fields[list::field(name)].kind {
                     FieldKind::Text { weight, .. } => Some(weight),
@@ -209,8 +212,9 @@ impl<'q> Formula<'q> {
                 lists.push(List { cursor, weight, rarity });
             }
         }
-        let children =
-            scored_children(node).iter().map(|child| Formula::new(context, child, statistics, lists));
+        let children = scored_children(node)
+            .iter()
+            .map(|child| Formula::new(context, child, statistics, sample_size, lists));
         Ok(Formula { node, children: children.collect::<Result<_>>()?, lists: start..lists.len() })
     }
 }

@@ -3,7 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{context::Context, distance::document_matches, frequency::document_frequency, ranking::Ranker};
+use super::{
+    context::Context,
+    distance::document_matches,
+    frequency::{SampleSize, document_frequency},
+    ranking::Ranker,
+    selection::Keys,
+};
 use crate::{Meter, Node, Result, Statistics, list, row::Entry};
 
 /// How slowly repeated occurrences of a term lose their effect.
@@ -14,6 +20,7 @@ const B: f64 = 0.75;
 pub(super) struct Scorer<'q> {
     query: &'q Node,
     statistics: Statistics,
+    sample_size: SampleSize<'q>,
     /// The [`rarity`] of each term so far, by its lists.
     rarities: BTreeMap<Vec<Vec<u8>>, f64>,
     pub(super) ranker: Option<Ranker<'q>>,
@@ -22,13 +29,14 @@ pub(super) struct Scorer<'q> {
 impl<'q> Scorer<'q> {
     /// Returns `None` for a query that only filters. All of its documents score 0, so their rows
     /// needn't be read.
-    pub(super) fn new(context: &mut Context, query: &'q Node) -> Result<Option<Self>> {
+    pub(super) fn new(context: &mut Context, query: &'q Node, keys: Option<&Keys>) -> Result<Option<Self>> {
         if !is_ranked(query) {
             return Ok(None);
         }
         Ok(Some(Scorer {
             query,
             statistics: context.index.statistics()?,
+            sample_size: SampleSize::new(query, keys),
             rarities: BTreeMap::new(),
             ranker: None,
         }))
@@ -36,7 +44,7 @@ impl<'q> Scorer<'q> {
 
     /// Lets [`Scorer::score_next`] avoid rows, if the query's finished plan allows that.
     pub(super) fn use_postings(&mut self, context: &mut Context) -> Result<()> {
-        self.ranker = Ranker::open(context, self.query, self.statistics)?;
+        self.ranker = Ranker::open(context, self.query, self.statistics, &mut self.sample_size)?;
         Ok(())
     }
 
@@ -102,7 +110,8 @@ impl<'q> Scorer<'q> {
         if !self.rarities.contains_key(lists) {
             context.hold(lists.iter().map(|name| 96 + name.len()).sum())?;
             let lengths = lists.iter().map(|name| context.list_len(name)).collect::<Result<Vec<_>>>()?;
-            self.rarities.insert(lists.to_vec(), rarity(context, self.statistics, lists, &lengths)?);
+            let rarity = rarity(context, self.statistics, &mut self.sample_size, lists, &lengths)?;
+            self.rarities.insert(lists.to_vec(), rarity);
         }
         let half_frequency = half_frequency(self.statistics, length.into());
         Ok(term_score(self.rarities[lists], frequency, half_frequency))
@@ -113,11 +122,12 @@ impl<'q> Scorer<'q> {
 pub(super) fn rarity(
     context: &mut Context,
     statistics: Statistics,
+    sample_size: &mut SampleSize,
     lists: &[Vec<u8>],
     lengths: &[u64],
 ) -> Result<f64> {
     let documents = statistics.documents as f64;
-    let containing = documents.min(document_frequency(context, lists, lengths)?);
+    let containing = documents.min(document_frequency(context, sample_size, lists, lengths)?);
     Ok(libm::log(1.0 + (documents - containing + 0.5) / (containing + 0.5)))
 }
 
