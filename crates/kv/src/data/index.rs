@@ -91,7 +91,7 @@ pub(crate) struct Totals {
 pub(crate) struct DocumentRecord {
     pub(crate) id: u64,
     pub(crate) status: Status,
-    /// Number of fields that the schema had when the document was analyzed.
+    /// Number of fields that the schema had when the document was analyzed, or 0 if it never was.
     pub(crate) fields: u64,
     /// Number of words, for scoring.
     pub(crate) length: u64,
@@ -177,6 +177,11 @@ impl Totals {
 }
 
 impl DocumentRecord {
+    /// Whether the last attempt to index the document has exceeded the limits of a write.
+    pub(crate) fn has_exceeded_budget(&self) -> bool {
+        self.status == Status::OverBudget && self.fields > 0
+    }
+
     /// The document's posting in the due list, if any.
     pub(crate) fn due(&self) -> Option<ListEntry> {
         let of_key = self.end.filter(|_| self.status == Status::Indexed).map(|end| (end, KEY_EXPIRES));

@@ -91,3 +91,67 @@ fn a_document_over_budget_can_be_imported_and_trimmed() {
     settle(&mut group);
     assert_eq!((summary(&group).documents, summary(&group).failures), (1, 0));
 }
+
+/// Starts to index a small document, and three that exceed the memory of writes and of queries.
+fn sensors() -> Group {
+    let mut group = slow_group();
+    let large = format!(r#"{{"name":"large","values":[{}1]}}"#, "1,".repeat(200_000));
+    for key in ["a", "b", "c"] {
+        apply(&mut group, [words(&["JSON.SET", key, "$", &large])]);
+    }
+    run(&mut group, r#"JSON.SET small $ '{"name":"small","values":[1]}'"#);
+    group.set_limits(Limits { write_memory_max: 16 << 20, value_bytes_max: 1 << 20, ..group.limits });
+    run(&mut group, "FT.CREATE i ON JSON SCHEMA $.name AS name TEXT $.values[*] AS value NUMERIC");
+    group
+}
+
+/// Executes a query outside the log, on a server with little memory.
+fn search(group: &Group, query: &str) -> Reply {
+    let context = group.machine.read_context().with_reply_memory(1 << 20);
+    let query = command(&format!("FT.SEARCH i {query} NOCONTENT"));
+    pontoon_kv::read(group.machine.store(), &query, &context).unwrap().unwrap()
+}
+
+#[track_caller]
+fn assert_finds_one(reply: &Reply) {
+    assert!(matches!(reply, Reply::Table(table) if table.total == 1), "{reply:?}");
+}
+
+#[test]
+fn documents_over_budget_fail_no_query() {
+    let mut group = sensors();
+    for request in ["ARRPOP key $.values", "DEL key $.values[0]", "ARRTRIM key $.values 1 -1"] {
+        settle(&mut group);
+        assert_eq!((summary(&group).documents, summary(&group).failures), (1, 3));
+        let writes = ["a", "b", "c"].map(|key| command(&format!("JSON.{}", request.replace("key", key))));
+        let transaction = Command::batch([&writes[..], &[command("FT.SEARCH i small")]].concat());
+        assert_finds_one(&elements(apply(&mut group, [transaction]))[3]);
+        assert_finds_one(&search(&group, "small"));
+    }
+    settle(&mut group);
+    run(&mut group, "FT.ALTER i SCHEMA ADD $.name AS tag TAG");
+    assert_finds_one(&search(&group, "@tag:{small}"));
+    run(&mut group, "JSON.ARRTRIM a $.values 0 40000");
+    settle(&mut group);
+    assert_eq!(total(&group, "large"), 1);
+}
+
+#[test]
+fn a_query_waits_for_a_large_document_that_may_be_valid() {
+    let mut group = sensors();
+    assert_error(search(&group, "small"), "LOADING not executed: index 'i' is being built");
+    settle(&mut group);
+    apply(&mut group, [Command::batch(["RENAME a x", "RENAME b y", "RENAME c z"].map(command))]);
+    assert_error(search(&group, "small"), "LOADING not executed: index 'i' is catching up");
+    settle(&mut group);
+    assert_finds_one(&search(&group, "small"));
+}
+
+#[test]
+fn an_update_in_place_repeats_no_failed_analysis() {
+    let mut group = sensors();
+    settle(&mut group);
+    let steps = group.machine.steps();
+    assert_succeeds(&mut group, "JSON.NUMINCRBY a $.values[7] 1", 1, 3);
+    assert!(group.machine.steps() - steps < 1_000 && !group.machine.has_work());
+}

@@ -1,12 +1,15 @@
 //! Keeps queries exact while background work is pending, by hiding outdated rows and analyzing
 //! their documents on the fly.
+//!
+//! A large document that has exceeded the budget stays an indexing failure until the background
+//! work has tried it again. Otherwise, every query would repeat an analysis that is likely to fail.
 
 use pontoon_search::{Analyzed, Corrections, FieldId, Unindexed, printable};
 
-use super::{SCAN_STEPS, StoredIndex, inconsistent, successor};
+use super::{SCAN_STEPS, StoredIndex, inconsistent, successor, update::LARGE_BYTES};
 use crate::{
-    Call, Failure, FixedLimit,
-    data::index::{DUE_LIST, KEY_EXPIRES, REMOVED, RowRecord, Status},
+    Call, Failure, FixedLimit, Limit,
+    data::index::{DUE_LIST, DocumentRecord, KEY_EXPIRES, REMOVED, Status, document_bytes},
     store::layout::head_key,
 };
 
@@ -65,7 +68,9 @@ impl Collector<'_> {
         }
         for id in changed {
             let row = self.index.row_record(call, id)?;
-            self.add(call, row.key(), matches!(row, RowRecord::Indexed(..)).then_some(id))?;
+            let store_key = head_key(self.index.definition.database, row.key());
+            let old = self.index.document_record(call, &store_key)?;
+            self.add(call, &store_key, row.key(), old)?;
         }
         Ok(())
     }
@@ -87,20 +92,40 @@ impl Collector<'_> {
                 let Some((key, old)) = index.needs_backfill(call, &store_key, record)? else { continue };
                 // `add_due` has covered the others.
                 if old.and_then(|old| old.due()).is_none_or(|due| due.order > now_ms) {
-                    self.add(call, &key, old.filter(|old| old.status == Status::Indexed).map(|old| old.id))?;
+                    self.add(call, &store_key, &key, old)?;
                 }
             }
         }
         self.give_up(call)
     }
 
-    /// Analyzes the current value of a key, in place of the row that it may have under `id`.
-    fn add(&mut self, call: &mut Call, key: &[u8], id: Option<u64>) -> Result<(), Failure> {
-        let Corrections { hidden, documents } = &mut self.corrections;
-        hidden.extend(id);
-        if let Some(head) = self.index.document(call, &head_key(self.index.definition.database, key), key)?
-            && let Ok(Analyzed { row, vectors }) = self.index.analyze(call, key, &head, None)?.result
-        {
+    /// Analyzes the current value of a key, in place of the row that its `old` record may have.
+    fn add(
+        &mut self,
+        call: &mut Call,
+        store_key: &[u8],
+        key: &[u8],
+        old: Option<DocumentRecord>,
+    ) -> Result<(), Failure> {
+        let id = old.filter(|old| old.status == Status::Indexed).map(|old| old.id);
+        self.corrections.hidden.extend(id);
+        let Some(head) = self.index.document(call, store_key, key)? else { return Ok(()) };
+        if old.is_some_and(|old| old.has_exceeded_budget()) && document_bytes(&head) >= LARGE_BYTES {
+            return Ok(());
+        }
+        let analysis = match self.index.analyze(call, key, &head, None) {
+            // The document may still fit the larger budget of the background work.
+            Err(Failure::Command(error)) => {
+                call.check_budget()?;
+                if error.limit() == Some(Limit::ReplyBytes) {
+                    call.report_lack_of_room();
+                }
+                return self.give_up(call);
+            }
+            analysis => analysis?,
+        };
+        if let Ok(Analyzed { row, vectors }) = analysis.result {
+            let documents = &mut self.corrections.documents;
             let id = id.unwrap_or(self.index.state.last_id + 1 + documents.len() as u64);
             let document = Unindexed { id, row, vectors };
             self.analyzed_bytes += document.bytes();
@@ -117,7 +142,7 @@ impl Collector<'_> {
     fn give_up(&self, call: &mut Call) -> Result<(), Failure> {
         let activity = match self.index.summary(call)?.progress {
             Some(progress) => format!("being built ({}% done)", (100.0 * progress) as u8),
-            None => "catching up with deleted or expired data".to_owned(),
+            None => "catching up with changed, deleted or expired data".to_owned(),
         };
         let name = printable(&self.index.definition.name);
         let text = format!("LOADING not executed: index '{name}' is {activity}; try again later");

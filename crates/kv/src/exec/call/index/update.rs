@@ -14,7 +14,7 @@ use crate::{
         },
         record::{Chunked, Head},
     },
-    exec::spec::DENYOOM,
+    exec::spec::{DENYOOM, Effect},
 };
 
 /// Size that a document counts for, besides its key, row, postings and vectors.
@@ -26,7 +26,7 @@ const POSTING_ELEMENTS: u64 = 4;
 /// Number of a removed document's postings that are purged in one go.
 const PURGED_AT_ONCE: usize = 512;
 /// Size from which indexing a document might exceed the limits of a write.
-const LARGE_BYTES: u64 = 128 << 10;
+pub(super) const LARGE_BYTES: u64 = 128 << 10;
 
 type Vectors = Vec<(FieldId, Chunked)>;
 
@@ -137,10 +137,10 @@ impl StoredIndex {
             *corrected_bytes += bytes;
         }
         // A conversion makes a document larger, even if its text has shrunk.
-        let adds_data = call.spec().has(DENYOOM)
-            && bytes >= *old_bytes
-            && call.budget.converted_bytes == 0
-            && !is_correction;
+        let keeps_data = bytes >= *old_bytes && call.budget.converted_bytes == 0 && !is_correction;
+        let adds_data = keeps_data && call.spec().has(DENYOOM);
+        let is_minor_change = *kind == ChangeKind::Value
+            && (adds_data || keeps_data && matches!(call.spec().effect, Effect::Updates(_)));
         let may_exceed_budget = match old.map(|old| old.status) {
             Some(Status::OverBudget) => true,
             Some(Status::Indexed) if !call.is_imported() => false,
@@ -149,13 +149,16 @@ impl StoredIndex {
         let new = match old {
             Some(old) if *kind == ChangeKind::Expiry => old,
             // Trying again would waste a whole budget on each write, such as an `HINCRBY`.
-            Some(old) if old.status == Status::OverBudget && adds_data && *kind == ChangeKind::Value => old,
+            Some(old) if old.status == Status::OverBudget && is_minor_change => old,
             _ if adds_data && self.definition.is_live() && !call.is_imported() => {
                 self.index_document(call, key, &head, old)?
             }
             _ if may_exceed_budget => {
                 call.log().indexes.debts.insert(self.id(), WEIGHT_MAX);
-                let record = old.unwrap_or_else(|| self.write_unindexed(call, key, Status::OverBudget));
+                let record = old.unwrap_or_else(|| DocumentRecord {
+                    fields: 0,
+                    ..self.write_unindexed(call, key, Status::OverBudget)
+                });
                 DocumentRecord { field_expiry: Some(DEFERRED), ..record }
             }
             _ => self.index_document(call, key, &head, old)?,
