@@ -184,7 +184,8 @@ fn refused(refusal: Refusal) -> Reply {
         }
         Refusal::NotAVoter => "ERR not executed: no voter has this id: `pontoon status` lists them",
         Refusal::NotUpgraded => {
-            "ERR not executed: this needs a newer feature level: run `pontoon upgrade` first"
+            "ERR not executed by this attempt: the command, setting or ACL rule needs a newer feature level: \
+             upgrade the binary on all servers, then run `pontoon upgrade`"
         }
         Refusal::LastMember => {
             "ERR not executed: this is the last member that can vote: add another server first"

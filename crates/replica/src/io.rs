@@ -459,7 +459,7 @@ pub enum NotExecuted {
     Rejoining,
     /// No server in shard 0 accepted the cluster metadata change.
     NoOwner,
-    /// The state machine refused the request.
+    /// The state machine refused the request, or would have because of the feature level.
     Refused(Refusal),
 }
 

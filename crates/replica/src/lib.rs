@@ -82,6 +82,7 @@
 //! | `replica` | the input handlers and the raft-rs ready loop, which connect the modules below |
 //! | `leadership` | election timeouts, and which members are responsive |
 //! | `requests` | this member's pending writes and their step limits, and forwarded writes |
+//! | `gate` | keeps proposals that need a later feature level out of the log |
 //! | `read_index` | linearizable reads |
 //! | [`reconciler`] | chooses the next membership change |
 //! | [`health`] | probes of links and disks, the health of the group, and when a leader resigns |
@@ -109,6 +110,7 @@ mod config;
 mod convert;
 mod disk_space;
 mod empty_entries;
+mod gate;
 pub mod gossip;
 mod gossiper;
 pub mod health;
@@ -131,6 +133,7 @@ mod topology;
 
 pub use apply_lag::LONG_WRITE_MS_MIN;
 pub use config::{Config, Restored};
+pub use gate::needed_level;
 pub use gossip::{Gossip, MetadataGossip, Readiness, Transfer};
 pub use health::{Condition, Fault, Health, MemberHealth, Part, Slowness, StepDownReason};
 pub use io::{

@@ -17,9 +17,10 @@ mod server_session;
 mod step_limits;
 mod waiter;
 
+use bytes::Bytes;
 use pontoon_kv::{
     CallId, Change, ClusterId, Command, DiskSpace, Guard, Index, Members, NodeId, Outcome, Proposal,
-    Proposer, Refusal, SessionId, SessionKind, WaitKey, Waste, WriteId,
+    Proposals, Proposer, Refusal, SessionId, SessionKind, WaitKey, Waste, WriteId,
 };
 use raft::eraftpb;
 
@@ -30,6 +31,7 @@ use self::{
 };
 use crate::{
     Config,
+    gate::{Gate, command_level, needed_level},
     io::{Answer, Sender, Ticket},
     seed::CallIds,
 };
@@ -39,11 +41,13 @@ pub(crate) type Answers = Vec<(Ticket, Answer)>;
 /// Everything that this member has yet to propose, or whose outcome it's waiting for.
 ///
 /// - Each ticket is held by `session`, `calls` or `delayed`, and is answered exactly once.
+/// - Every command and change has passed `gate`, except for a new cluster's initial settings.
 /// - Every call has an id from `ids`. The call that maintains `session` is queued in `calls`.
 /// - Nothing counts as proposed until raft-rs has accepted its [`Batch`].
 /// - The cluster's initialization is proposed at most once per term.
 /// - Once set, `is_stopping` stays set.
 pub(crate) struct Requests {
+    pub(crate) gate: Gate,
     session: ServerSession,
     calls: Calls,
     delayed: DelayedErrors,
@@ -81,6 +85,7 @@ pub(crate) struct Batch {
 impl Requests {
     pub(crate) fn new(config: &Config) -> Requests {
         Requests {
+            gate: Gate::default(),
             session: ServerSession::new(config),
             calls: Calls::new(RetryTimeout::new(config)),
             delayed: DelayedErrors::default(),
@@ -122,7 +127,7 @@ impl Requests {
         self.ids.issue()
     }
 
-    /// Queues a client's command in the server's session.
+    /// Queues a client's command in the server's session, unless the gate refuses it.
     #[inline]
     pub(crate) fn push_command(
         &mut self,
@@ -132,8 +137,10 @@ impl Requests {
         guard: Guard,
         command: Command,
         deadline: u64,
-    ) {
+    ) -> Result<(), Refusal> {
+        self.gate.admit(command_level(&command))?;
         self.session.push(ticket, sender, write_id, guard, command, deadline);
+        Ok(())
     }
 
     /// Sets whether a command, once proposed, keeps waiting for its outcome past its deadline.
@@ -141,13 +148,21 @@ impl Requests {
         self.session.set_needs_outcome(ticket, needs_outcome);
     }
 
-    /// Queues a client's session call or cluster change.
-    pub(crate) fn push_call(&mut self, ticket: Ticket, proposal: Proposal, deadline: u64) {
+    /// Queues a client's session call or cluster change, unless the gate refuses it.
+    pub(crate) fn push_call(
+        &mut self,
+        ticket: Ticket,
+        deadline: u64,
+        proposal: impl FnOnce(CallId) -> Proposal,
+    ) -> Result<(), Refusal> {
+        let proposal = proposal(self.call_id());
+        self.gate.admit(needed_level(&proposal))?;
         self.calls.push(ticket, proposal, deadline);
+        Ok(())
     }
 
     /// Queues a change that no client is waiting for, unless an identical change is already
-    /// pending.
+    /// pending or the gate refuses it.
     pub(crate) fn propose_change(&mut self, change: Change) {
         if self.calls.has_change(|pending| *pending == change) {
             return;
@@ -159,7 +174,26 @@ impl Requests {
             );
         }
         let proposal = Proposal::Admin { call: self.call_id(), change };
+        if self.gate.admit(needed_level(&proposal)).is_ok() {
+            self.calls.push_own(proposal);
+        }
+    }
+
+    /// Queues the initial settings that a new cluster can have only once its level is raised.
+    ///
+    /// They bypass the gate, because they follow the raise in the cluster's first entry. If the
+    /// raise fails, every version can decode them, and refuses them as unknown.
+    pub(crate) fn propose_initial_settings(&mut self, settings: Vec<(Bytes, Bytes)>) {
+        let proposal = Proposal::Admin { call: self.call_id(), change: Change::Set { settings } };
         self.calls.push_own(proposal);
+    }
+
+    /// Encodes a change for an entry of its own, which a leader appends without queuing it. Returns
+    /// `None` if the gate refuses the change.
+    pub(crate) fn sole_payload(&mut self, change: Change) -> Option<Bytes> {
+        let proposal = Proposal::Admin { call: self.call_id(), change };
+        self.gate.admit(needed_level(&proposal)).ok()?;
+        Some(Proposals::encode(&[proposal]))
     }
 
     /// Whether a matching change is waiting for its outcome.

@@ -1,8 +1,8 @@
 //! The first election of a cluster, and its initial feature level.
 
 use pontoon_kv::{
-    Addresses, CallId, Change, ClusterId, DirectoryId, Entry, FeatureLevel, Index, Levels, NodeId, Proposal,
-    Proposals, Term,
+    Addresses, CallId, Change, ClusterId, DirectoryId, Entry, FeatureLevel, Index, Levels, Limits, NodeId,
+    Proposal, Proposals, Term,
 };
 use pontoon_replica::{Config, Input, MessageKind};
 
@@ -71,4 +71,14 @@ fn a_new_cluster_gets_the_level_of_its_oldest_member() {
         assert!(leader.machine.members().cluster.id.is_some());
         assert_eq!(leader.machine.applied().level, oldest.highest);
     }
+}
+
+#[test]
+fn a_new_cluster_gets_initial_settings_of_later_levels() {
+    let limits = Limits { local_databases: 1, ..config().limits };
+    let config = Config { levels: Levels::KNOWN, limits, ..config() };
+    let mut member = Script::at_level(FeatureLevel::FIRST, config, 1, Vec::new());
+    member.step(Input::Members(member.machine.members().clone()));
+    member.pass(100);
+    assert_eq!(member.machine.limits().local_databases, 1);
 }

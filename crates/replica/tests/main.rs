@@ -4,6 +4,7 @@ mod bootstrap;
 mod bounds;
 mod disk;
 mod flow_control;
+mod gate;
 mod health;
 mod membership;
 mod reads;

@@ -81,7 +81,7 @@ impl Replica {
         let mut settings = at_newest(self.config.limits);
         settings.retain(|setting| !initial.contains(setting) && !defaults.contains(setting));
         if !settings.is_empty() {
-            self.requests.propose_change(Change::Set { settings });
+            self.requests.propose_initial_settings(settings);
         }
     }
 }

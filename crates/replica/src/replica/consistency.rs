@@ -37,7 +37,7 @@ impl Replica {
     fn next_consistency_step(&self) -> Option<Step> {
         let (limits, check) = (&self.members.limits, &self.members.consistency);
         let is_paused = self.is_cluster_full() || self.members.cut().is_some() || self.requests.is_stopping();
-        if !self.leads() || limits.level < FeatureLevel::V0_2 || limits.check_rate == 0 || is_paused {
+        if !self.leads() || limits.check_rate == 0 || is_paused {
             return None;
         }
         let (round, now) = (&check.round, self.clock.now().0);

@@ -177,6 +177,7 @@ impl Replica {
     /// member announces an address change, and the retries would compete with other proposals.
     pub(super) fn on_members(&mut self, members: Arc<Members>) {
         self.requests.withdraw_changes(|change| is_recorded(change, &members));
+        self.requests.gate.level = members.limits.level;
         self.requests.step_limits.configure(&members.limits, members.len());
         let before = std::mem::replace(&mut self.members, members);
         // The servers of a split's child leave without the usual pause between two steps.

@@ -1,7 +1,9 @@
 //! The life of a client request: it's queued, proposed to the leader's log, and answered once the
 //! state machine has executed it.
 
-use pontoon_kv::{Command, FeatureLevel, Guard, Index, Outcome, Proposal, SessionKind, WaitKey, WriteKind};
+use pontoon_kv::{
+    Command, FeatureLevel, Guard, Index, Outcome, Proposal, Refusal, SessionKind, WaitKey, WriteKind,
+};
 use raft::eraftpb;
 
 use super::{Replica, withdrawals::is_report};
@@ -67,74 +69,92 @@ impl Replica {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy(self.apply_lag.overload()))));
             return;
         }
+        if let Err(refusal) = self.queue_request(ticket, sender, request) {
+            self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Refused(refusal))));
+        }
+    }
+
+    #[inline]
+    fn queue_request(&mut self, ticket: Ticket, sender: Sender, request: Request) -> Result<(), Refusal> {
         let deadline = self.now + self.config.request_timeout_ticks;
         let may_overtake = matches!(request, Request::UnorderedRead { .. });
         let read = |command| Read { ticket, command, deadline, may_overtake };
-        let proposal = match request {
-            Request::Plain(command) if command.is_read() => {
-                return self.read_index.reads.push(read(command));
-            }
+        let committed = Index(self.raft.raft.raft_log.committed);
+        match request {
+            Request::Plain(command) if command.is_read() => self.read_index.reads.push(read(command)),
             Request::WithId(write_id, command)
                 if write_id.kind == WriteKind::Unordered && command.is_read() =>
             {
-                return self.read_index.reads.push(read(command));
+                self.read_index.reads.push(read(command));
             }
-            Request::ReadIndex => return self.read_index.reads.push_index_only(read(Command::barrier())),
+            Request::ReadIndex => self.read_index.reads.push_index_only(read(Command::barrier())),
             Request::LocalRead(command) if self.leader().is_some() => {
-                let committed = Index(self.raft.raft.raft_log.committed);
-                return self.read_index.reads.push_at(committed, read(command));
+                self.read_index.reads.push_at(committed, read(command));
             }
             Request::LocalRead(command) | Request::UnorderedRead { command, is_recent: false } => {
-                return self.read_index.reads.push(read(command));
+                self.read_index.reads.push(read(command));
             }
             Request::RecentRead(command) | Request::UnorderedRead { command, is_recent: true } => {
-                let committed = Index(self.raft.raft.raft_log.committed);
-                return self.read_index.reads.push_recent(committed, read(command));
+                self.read_index.reads.push_recent(committed, read(command));
             }
             Request::Plain(command) | Request::LoggedRead(command) => {
-                return self.requests.push_command(ticket, sender, None, Guard::None, command, deadline);
+                self.requests.push_command(ticket, sender, None, Guard::None, command, deadline)?;
             }
             Request::Guarded(guard, command) => {
-                return self.requests.push_command(ticket, sender, None, guard, command, deadline);
+                self.requests.push_command(ticket, sender, None, guard, command, deadline)?;
             }
             Request::WithId(write_id, command) => {
                 let guard = if command.is_read() { Guard::Trial } else { Guard::None };
-                return self.requests.push_command(ticket, sender, Some(*write_id), guard, command, deadline);
+                self.requests.push_command(ticket, sender, Some(*write_id), guard, command, deadline)?;
             }
             // A removed member gets no more entries, so it wouldn't learn the outcome.
             Request::Take(_) if self.may_miss_entries() => {
                 let refusal = NotExecuted::OutOfService(Outage::Removed);
-                return self.answers.push((ticket, Answer::NotExecuted(refusal)));
+                self.answers.push((ticket, Answer::NotExecuted(refusal)));
             }
             Request::Take(command) => {
-                self.requests.push_command(ticket, sender, None, Guard::None, command, deadline);
-                return self.requests.set_needs_outcome(ticket, true);
+                self.requests.push_command(ticket, sender, None, Guard::None, command, deadline)?;
+                self.requests.set_needs_outcome(ticket, true);
             }
             Request::OpenSession { random, owner } => {
-                Proposal::Open { call: self.requests.call_id(), kind: SessionKind::Client(owner), random }
+                let kind = SessionKind::Client(owner);
+                self.requests.push_call(ticket, deadline, |call| Proposal::Open { call, kind, random })?;
             }
-            Request::KeepAliveSession(session, user) => Proposal::KeepAlive {
-                call: self.requests.call_id(),
-                kind: SessionKind::Client(user.into()),
-                session,
-            },
-            Request::CloseSession(session, user) => Proposal::Close {
-                call: self.requests.call_id(),
-                kind: SessionKind::Client(user.into()),
-                session,
-            },
-            Request::Change(change) => Proposal::Admin { call: self.requests.call_id(), change },
-            Request::AwaitShards { patience_ms } => return self.await_shards(ticket, patience_ms),
-        };
-        self.requests.push_call(ticket, proposal, deadline);
+            Request::KeepAliveSession(session, user) => {
+                let kind = SessionKind::Client(user.into());
+                self.requests.push_call(ticket, deadline, |call| Proposal::KeepAlive {
+                    call,
+                    kind,
+                    session,
+                })?;
+            }
+            Request::CloseSession(session, user) => {
+                let kind = SessionKind::Client(user.into());
+                self.requests.push_call(ticket, deadline, |call| Proposal::Close { call, kind, session })?;
+            }
+            Request::Change(change) => {
+                self.requests.push_call(ticket, deadline, |call| Proposal::Admin { call, change })?;
+            }
+            Request::AwaitShards { patience_ms } => self.await_shards(ticket, patience_ms),
+        }
+        Ok(())
     }
 
     /// Proposes reads in the log, so that the clock of their log entry decides which keys have
     /// expired.
     pub(super) fn on_reads_undecided(&mut self, reads: Vec<(Ticket, Command)>) {
         for (ticket, command) in reads {
-            if let Some(deadline) = self.read_index.reads.take_executing(ticket) {
-                self.requests.push_command(ticket, Sender::default(), None, Guard::None, command, deadline);
+            if let Some(deadline) = self.read_index.reads.take_executing(ticket)
+                && let Err(refusal) = self.requests.push_command(
+                    ticket,
+                    Sender::default(),
+                    None,
+                    Guard::None,
+                    command,
+                    deadline,
+                )
+            {
+                self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Refused(refusal))));
             }
         }
     }

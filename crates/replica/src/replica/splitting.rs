@@ -1,6 +1,6 @@
 //! Carries out the steps of a [split](crate::split) on this member's log.
 
-use pontoon_kv::{Applied, ConfState, Entry, Index, NodeId, Origin, SplitStep, Term};
+use pontoon_kv::{Applied, Change, ConfState, Entry, Index, NodeId, Origin, SplitStep, Term};
 use raft::{StateRole, eraftpb};
 
 use super::{Replica, membership::MembershipChanges, raw_node};
@@ -23,7 +23,7 @@ impl Replica {
         if matches!(step, SplitStep::Cut(_)) && !split.servers.iter().all(is_in_log) {
             return;
         }
-        let data = step.to_payload(self.requests.call_id());
+        let Some(data) = self.requests.sole_payload(Change::Split(step)) else { return };
         if !self.hand_to_raft(vec![eraftpb::Entry { data, ..eraftpb::Entry::default() }]) {
             return;
         }

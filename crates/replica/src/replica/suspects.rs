@@ -3,7 +3,7 @@
 //!
 //! A suspect keeps voting, because its log is fine, and does everything that no one else can.
 
-use pontoon_kv::{Change, FeatureLevel, NodeId, consistency::Step};
+use pontoon_kv::{Change, NodeId, consistency::Step};
 
 use super::Replica;
 
@@ -87,9 +87,7 @@ impl Replica {
     /// Reports where the installed snapshot came from. Its sender may have become a suspect during
     /// the transfer, which only the state machine can tell.
     pub(super) fn report_copy(&mut self) {
-        if let Some(from) = self.snapshot_sender.take()
-            && self.members.limits.level >= FeatureLevel::V0_2
-        {
+        if let Some(from) = self.snapshot_sender.take() {
             self.requests.propose_change(Change::Check(Step::Copy { from, to: self.config.node }));
         }
     }

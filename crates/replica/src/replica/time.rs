@@ -1,7 +1,7 @@
 //! Drives the [cluster clock](crate::clock), and writes its corrections into the log.
 
 use bytes::Bytes;
-use pontoon_kv::{Change, ClockState, ClusterTime, Entry, Index, NodeId, Proposal, Proposals};
+use pontoon_kv::{Change, ClockState, ClusterTime, Entry, Index, NodeId};
 use raft::eraftpb;
 
 use super::Replica;
@@ -47,10 +47,7 @@ impl Replica {
     /// accepts no entry now.
     pub(super) fn correct_clock(&mut self) -> bool {
         let Some(state) = self.clock.correction(self.clock_state()) else { return true };
-        let data = Proposals::encode(&[Proposal::Admin {
-            call: self.requests.call_id(),
-            change: Change::SetClock(state),
-        }]);
+        let Some(data) = self.requests.sole_payload(Change::SetClock(state)) else { return true };
         assert!(correction_in(&data).is_some(), "the next leader must find a correction");
         let accepted = self.hand_to_raft(vec![eraftpb::Entry { data, ..eraftpb::Entry::default() }]);
         if accepted {

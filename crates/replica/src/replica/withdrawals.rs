@@ -30,7 +30,7 @@ impl Replica {
         for (member, withdrawn_in) in &mut self.stopped {
             if std::mem::replace(withdrawn_in, term) != term {
                 let report = empty_report(*member);
-                self.requests.push_command(
+                let queued = self.requests.push_command(
                     Ticket::RESERVED,
                     Sender::default(),
                     None,
@@ -38,6 +38,7 @@ impl Replica {
                     report,
                     deadline,
                 );
+                queued.expect("every feature level has subscriber reports");
             }
         }
     }

@@ -117,7 +117,6 @@ impl Applier {
             self.pacer.wait(self.core.memory(), self.machine.limits());
             let members = self.machine.members().clone();
             let outcomes = self.apply_batch(left, own_session)?;
-            self.check_consistency(&members);
             self.machine.audits().iter().for_each(log_audit);
             for (name, database) in self.machine.cross_slot_writes() {
                 self.core.metrics().cross_slot.add(name, *database);
@@ -132,6 +131,7 @@ impl Applier {
             self.core.publish_read_context(self.machine.read_context());
             self.core.publish_users(self.machine.users());
             self.report_members(&members);
+            self.check_consistency(&members);
             self.check_memory(&members.limits);
             self.quota_watch.update(&self.machine, &self.core)?;
             let index = self.machine.applied().index;
@@ -213,7 +213,8 @@ impl Applier {
         }
     }
 
-    /// Takes this server's part in the consistency check.
+    /// Takes this server's part in the consistency check. Call this after `report_members`, because
+    /// the core drops a report if it doesn't know yet that the feature level was raised.
     fn check_consistency(&self, before: &Arc<Members>) {
         let members = self.machine.members();
         if Arc::ptr_eq(before, members) {
@@ -296,10 +297,10 @@ impl Applier {
         let store = self.state.disk().run(|| self.machine.store_mut().install(staged))?;
         let members = self.machine.members().clone();
         self.machine.replace(store)?;
-        self.check_consistency(&members);
         self.core.publish_read_context(self.machine.read_context());
         self.core.publish_users(self.machine.users());
         self.report_members(&members);
+        self.check_consistency(&members);
         self.check_memory(&members.limits);
         assert_eq!(
             self.machine.applied().index,

@@ -228,6 +228,7 @@ fn value(answer: Answer) -> Reply {
             NotExecuted::Refused(Refusal::Stale) => "STALE",
             NotExecuted::Refused(Refusal::OutsideWindow) => "OUTSIDEWINDOW",
             NotExecuted::Refused(Refusal::TooManySessions) => "TOOMANYSESSIONS",
+            NotExecuted::Refused(Refusal::NotUpgraded) => "ERR",
             reason => panic!("a server retries the request by itself after {reason:?}"),
         }),
     }

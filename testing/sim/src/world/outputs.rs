@@ -11,7 +11,7 @@ use pontoon_swarm::Rng;
 
 use super::{Event, ProcessEvent, World, corruption::Corrupt, disk_faults::DiskFault, label};
 use crate::{
-    check::{ProtectedKeys, Violation, check_log_continues},
+    check::{ProtectedKeys, Violation, check_feature_level, check_log_continues},
     cluster::Server,
     trace::trace,
 };
@@ -214,6 +214,7 @@ impl World {
             process.jobs.pop_front();
         }
         let protected = ProtectedKeys::of(&process.machine.store().pairs, &process.machine.limits().quotas);
+        let fits_level = check_feature_level(process.machine.applied().level, &entries);
         let steps_before = process.machine.steps();
         if Rng::new(self.now ^ server as u64).one_in(50) {
             process.scripts = Default::default();
@@ -243,7 +244,7 @@ impl World {
         }
         let limit = members.clock.cluster_time(self.clock_limit_ms());
         let result = self.checks_of(server).on_applied(index, clock, limit.0);
-        self.record(result.and(kept));
+        self.record(result.and(kept).and(fits_level));
         trace!(self, "n{} has applied {index}, {} outcomes", label(server), outcomes.len());
         // A child continues its parent's time as it was at the split's `Commit`.
         self.set_members(server, members);

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use pontoon_connection::copies;
 use pontoon_kv::{
-    Change, Command, FeatureLevel,
-    acl::{Denied, RuleError, User, UserChange, Users, hash_passwords, rule_level},
+    Change, Command, FeatureLevel, Levels,
+    acl::{Denied, RuleError, User, UserChange, Users, hash_passwords},
     registry::{self, *},
 };
 use pontoon_resp::Reply;
@@ -95,7 +95,6 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
     // Check the rules here: the state machine gets passwords only as hashes, and doesn't know all
     // commands. So it would miss some errors.
     for rule in rules {
-        service.limits().check_level("a database rule", rule_level(rule))?;
         if let [sign @ (b'+' | b'-'), command @ ..] = &rule[..] {
             check_command(command, *sign == b'+', level).map_err(|error| {
                 let rule = String::from_utf8_lossy(rule);
@@ -104,7 +103,8 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
         }
     }
     let mut changed = Users::clone(&users);
-    changed.set(name, rules, level)?;
+    // The core refuses the rules of a later level, with better advice than a syntax error.
+    changed.set(name, rules, Levels::KNOWN.highest)?;
     let is_safe = |users| first_users::check(&service.settings, service.listen, users).is_ok();
     if is_safe(&users) && !is_safe(&changed) {
         let text = "ERR not executed: this would let anyone who can reach this server read and change the \

@@ -5,7 +5,7 @@ mod adjustable;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use pontoon_kv::{Change, Database, EventFlags, Limits, Setting, Unit, glob::matches, registry::*};
+use pontoon_kv::{Change, Database, EventFlags, Setting, Unit, glob::matches, registry::*};
 use pontoon_resp::{Address, BULK_BYTES_HARD_MAX, Reply};
 
 pub(crate) use self::adjustable::Adjustable;
@@ -53,9 +53,7 @@ fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Resul
     let of_cluster: Vec<_> = of_cluster.collect();
     match of_cluster.len() {
         0 => set_own(pairs, state.database, service).map(|()| Action::Reply(Reply::Ok)),
-        count if count == pairs.len() => {
-            Ok(change(check_settings(of_cluster, &service.core.limits())?, state))
-        }
+        count if count == pairs.len() => Ok(change(check_settings(of_cluster)?, state)),
         _ => Err(failed(
             of_cluster[0].0.name(),
             "change cluster settings and per-server settings in separate commands",
@@ -85,10 +83,9 @@ fn pairs(words: &[Bytes]) -> Result<&[[Bytes; 2]], Reject> {
     }
 }
 
-fn check_settings(settings: Vec<(Setting, &Bytes)>, limits: &Limits) -> Result<Change, Reject> {
+fn check_settings(settings: Vec<(Setting, &Bytes)>) -> Result<Change, Reject> {
     let mut changes = Vec::new();
     for (setting, value) in settings {
-        limits.check_level(setting.name(), setting.since())?;
         let number = setting.parse_config(&String::from_utf8_lossy(value));
         let number = number.filter(|number| setting.accepts(*number));
         let (min, max) = setting.range().into_inner();
