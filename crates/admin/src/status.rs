@@ -71,6 +71,9 @@ pub struct ServerStatus {
     pub binary_version: String,
     /// The level of commands and formats that the cluster has enabled.
     pub feature_level: u32,
+    /// The highest feature level that the server's binary supports. Version 0.1.0 omits it.
+    #[serde(default = "first_level")]
+    pub feature_level_max: u32,
     /// The cluster metadata version. A shard with a lower version than the others is missing a
     /// change.
     pub metadata_version: u64,
@@ -315,6 +318,10 @@ pub struct CrossSlot {
 }
 
 display_as_in_json!(Role, Eviction, MemberRole, SplitPhase);
+
+fn first_level() -> u32 {
+    1
+}
 
 impl ServerStatus {
     /// Returns the member with this id.

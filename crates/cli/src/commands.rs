@@ -22,4 +22,5 @@ pub mod settings;
 pub mod shard_backups;
 pub mod split;
 pub mod status;
+pub mod upgrade;
 pub mod wait;

@@ -28,7 +28,7 @@ use std::{
 use args::Command;
 use commands::{
     archive, backup, cert, client, cluster, containers, diagnosis, directories, meet, mismatch, pins, proxy,
-    recover, reference, serve, settings, split, status, wait,
+    recover, reference, serve, settings, split, status, upgrade, wait,
 };
 use nix::sys::stat::{Mode, umask};
 use process::{allocator, panics};
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
         Command::Config(args) => settings::config(args),
         Command::Each(args) => settings::each(args),
         Command::Meet(args) => meet::run(args.call),
-        Command::Upgrade(args) => settings::upgrade(args.call),
+        Command::Upgrade(args) => upgrade::upgrade(&args.call),
         Command::ResetClock(args) => settings::reset_clock(args),
         Command::Wait(args) => wait::run(args),
         Command::Ready(args) => containers::ready(args),

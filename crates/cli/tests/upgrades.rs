@@ -145,3 +145,36 @@ fn only_the_current_levels_revision_binds_a_directory() {
     stop_as(&mut cluster, &new, &other);
     expect_refusal(&mut cluster, LEVEL + 1);
 }
+
+#[test]
+fn every_shard_is_checked_before_any_is_upgraded() {
+    let mut cluster = Cluster::start_some(1, 2, OLD);
+    cluster.split(1, 8192, &[2]);
+    let levels = |cluster: &Cluster| [1, 2].map(|id| cluster.figure(id, "raft_feature_level").unwrap());
+    let install = |cluster: &mut Cluster, id| {
+        cluster.terminate(id);
+        cluster.set_flags(NEW);
+        cluster.restart(id);
+        cluster.run(&["wait", "--timeout", "1m"]).expect(0, &[]);
+    };
+    install(&mut cluster, 1);
+    cluster.run(&["upgrade"]).expect(1, &["nothing was changed", "8192", "start it on server"]);
+    assert_eq!(levels(&cluster), [u64::from(LEVEL); 2]);
+
+    // An interrupted run has raised only the first shard.
+    install(&mut cluster, 2);
+    cluster.wait_until("shard 0 is upgraded", || cluster.connect(1).ask("PONTOON UPGRADE") == Reply::Ok);
+    for _ in 0..2 {
+        cluster.run(&["upgrade", "--timeout", "1m"]).expect(0, &[&format!("feature level {}", LEVEL + 1)]);
+        assert_eq!(levels(&cluster), [u64::from(LEVEL + 1); 2]);
+    }
+}
+
+#[test]
+fn an_upgrade_waits_for_the_servers_announcements() {
+    let mut cluster = Cluster::start(1, OLD);
+    assert_eq!(cluster.connect(1).ask("SET key value"), Reply::Ok);
+    install(&mut cluster, NEW, &[1]);
+    cluster.run(&["upgrade", "--timeout", "1m"]).expect(0, &[&format!("feature level {}", LEVEL + 1)]);
+    assert_eq!(cluster.figure(1, "raft_feature_level"), Some((LEVEL + 1).into()));
+}

@@ -1,11 +1,7 @@
-//! Commands that apply to all shards: `config`, `upgrade`, `reset-clock` and `each`.
+//! Commands that apply to all shards: `config`, `reset-clock` and `each`.
 
-use std::{
-    io,
-    time::{Duration, Instant},
-};
+use std::{io, time::Instant};
 
-use pontoon_admin::{Archiver, ServerStatus, Upgrade, name_servers};
 use pontoon_cli_support::{
     args::CallArgs,
     remote::{
@@ -24,9 +20,6 @@ use crate::{
     args::{ConfigArgs, EachArgs},
     config::parse_setting,
 };
-
-/// How long a newly started server may take to announce its version to the others.
-const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
 
 /// A reset of the clock is complete once the cluster's time is at most this far ahead.
 const REMAINDER_MS: u64 = 1_000;
@@ -66,86 +59,6 @@ fn unknown_setting(name: &str) -> Failure {
     let choices = format!("use one of {}, or upgrade this binary if the servers are newer", names.join(", "));
     let advice = Setting::advice_for(name).unwrap_or(&choices);
     Failure::new(format_args!("the cluster has no setting {name:?}: {advice}"))
-}
-
-/// Raises the cluster's feature level to the highest level that all servers support.
-pub fn upgrade(args: CallArgs) -> Result<(), Failure> {
-    // An upgrade can't be undone, so no shard starts until all of them have been checked.
-    let mut refusals = run_in_shards(&args, None, |cluster| check_members(cluster).map(|()| String::new()))?;
-    refusals.retain(|(_, checked)| checked.is_err());
-    if !refusals.is_empty() {
-        return report(refusals, false);
-    }
-    in_all_shards(&args, None, |cluster| {
-        let announced_by = Instant::now() + ANNOUNCEMENT_TIME;
-        let level = cluster.wait_until(|cluster| {
-            let status = cluster.status()?;
-            if status.upgrade == Upgrade::Ready {
-                check_archivers(&status, cluster)?;
-                cluster.call(&["PONTOON", "UPGRADE"])?;
-            }
-            let ServerStatus { feature_level, upgrade, .. } = cluster.status()?;
-            let servers = match upgrade {
-                Upgrade::None => return Ok(feature_level),
-                Upgrade::Ready => return Err(Unmet::Because("the feature level hasn't changed yet".into())),
-                Upgrade::WaitsFor { servers } => name_servers(&servers),
-                Upgrade::Unknown => {
-                    let reason = "this binary is too old to finish the upgrade: run the servers' version";
-                    return Err(Failure::new(reason).into());
-                }
-            };
-            let reason = format!(
-                "not all servers are running the new version: start it on {servers}, or remove any \
-                 dead servers (`pontoon remove-server ID`)"
-            );
-            Err(if Instant::now() < announced_by {
-                Unmet::Because(reason)
-            } else {
-                Failure::new(reason).into()
-            })
-        })?;
-        Ok(format!("the cluster is at feature level {level}, the highest that its servers support\n"))
-    })
-}
-
-/// Fails if an upgrade is pending and a member is down. Its record only shows that it once started
-/// the new version, which may be the very reason why it's down.
-fn check_members(cluster: &mut AdminClient) -> Result<(), Failure> {
-    let ServerStatus { upgrade, members, .. } = cluster.status()?;
-    if upgrade == Upgrade::None {
-        return Ok(());
-    }
-    let rows = ask_all(members.iter().map(|member| member.client.clone()).collect(), cluster.access());
-    // Only the peer port of a standby has to be reachable from this region.
-    let health = cluster.health();
-    let down = members.iter().zip(rows).filter_map(|(member, (_, answer))| {
-        let is_up = answer.is_ok_and(|status| status.node_id == member.id)
-            || health.standby(member.id).is_some_and(|standby| standby.is_responsive);
-        (!is_up).then_some(member.id)
-    });
-    match &down.collect::<Vec<_>>()[..] {
-        [] => Ok(()),
-        down => Err(Failure::new(format_args!(
-            "nothing was changed, because {} didn't respond, and you can't roll back after an upgrade: start \
-             every server, or remove the dead ones (`pontoon remove-server ID`)",
-            name_servers(down)
-        ))),
-    }
-}
-
-/// Fails if a running archiver doesn't support the next feature level. All members are asked,
-/// because a server that has just restarted doesn't know the archivers yet.
-fn check_archivers(status: &ServerStatus, cluster: &AdminClient) -> Result<(), Failure> {
-    let rows = ask_all(status.members.iter().map(|member| member.client.clone()).collect(), cluster.access());
-    let archivers = info::answers(&rows).flat_map(|(_, other)| &other.archivers).chain(&status.archivers);
-    let next = status.feature_level + 1;
-    match Archiver::name_all(archivers.filter(|archiver| archiver.feature_level_max < next)) {
-        None => Ok(()),
-        Some(names) => Err(Failure::new(format_args!(
-            "didn't enable feature level {next}, because the {names} could no longer make base backups: \
-             restart every archiver with the new version, and try again 15 seconds later"
-        ))),
-    }
 }
 
 /// Sets the cluster's time back, and waits until the leader has done that.
@@ -193,11 +106,11 @@ fn lines(reply: &Reply) -> String {
     }
 }
 
-/// Each shard with its output.
-type Outcomes = Vec<(Shard, Result<String, Failure>)>;
+/// Each shard with its result.
+type Outcomes<T> = Vec<(Shard, Result<T, Failure>)>;
 
 /// Runs `work` on each shard and prints the output, just once if it's the same for all shards.
-fn in_all_shards(
+pub(super) fn in_all_shards(
     call: &CallArgs,
     only: Option<ShardId>,
     work: impl Fn(&mut AdminClient) -> Result<String, Failure> + Sync,
@@ -207,11 +120,20 @@ fn in_all_shards(
     report(outcomes, agree)
 }
 
-fn run_in_shards(
+/// Runs `work` on each shard, and returns the results unless it has failed on any of them.
+pub(super) fn ask_all_shards<T: Send>(
+    call: &CallArgs,
+    work: impl Fn(&mut AdminClient) -> Result<T, Failure> + Sync,
+) -> Result<Vec<T>, Failure> {
+    let (shards, results): (Vec<_>, _) = run_in_shards(call, None, work)?.into_iter().unzip();
+    shards::all_of(&shards, results)
+}
+
+fn run_in_shards<T: Send>(
     call: &CallArgs,
     only: Option<ShardId>,
-    work: impl Fn(&mut AdminClient) -> Result<String, Failure> + Sync,
-) -> Result<Outcomes, Failure> {
+    work: impl Fn(&mut AdminClient) -> Result<T, Failure> + Sync,
+) -> Result<Outcomes<T>, Failure> {
     let mut new = shards::narrow(shards_to_change(call)?, only)?;
     let Shard { servers, access, .. } = new[0].clone();
     let mut outcomes = Outcomes::new();
@@ -239,7 +161,7 @@ fn run_in_shards(
     Ok(outcomes)
 }
 
-fn report(outcomes: Outcomes, agree: bool) -> Result<(), Failure> {
+fn report(outcomes: Outcomes<String>, agree: bool) -> Result<(), Failure> {
     let texts = outcomes.iter().filter_map(|(shard, text)| Some((shard, text.as_ref().ok()?)));
     let text: String = match agree {
         true => texts.take(1).map(|(_, text)| text.clone()).collect(),

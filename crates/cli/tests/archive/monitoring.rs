@@ -21,7 +21,7 @@ fn an_outdated_archiver_is_reported_and_blocks_the_upgrade() {
     let reports = |cause| cluster.run(&["doctor", "--json"]).stdout.contains(cause);
     cluster.wait_until("the doctor names the archiver", || reports("outdated-archiver"));
     let name = format!("archiver {}/", pontoon_os::host_name().unwrap());
-    cluster.run(&["upgrade"]).expect(1, &[&format!("didn't enable feature level {}", level.next()), &name]);
+    cluster.run(&["upgrade"]).expect(1, &["nothing was changed", &format!("level {}", level.next()), &name]);
     assert_eq!(cluster.figure(1, "raft_feature_level"), Some(level.0.into()));
     assert!(!reports("failing-base-backup"));
 

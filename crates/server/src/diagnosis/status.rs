@@ -44,6 +44,7 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         clock_ahead_ms: replica.clock_ahead_ms,
         binary_version: settings.build.version.to_string(),
         feature_level: records.limits.level.0,
+        feature_level_max: settings.build.levels.highest.0,
         metadata_version: records.metadata.version.0,
         is_rejoining: records.metadata.is_rejoining,
         upgrade: match records.next_level() {
