@@ -3,6 +3,8 @@
 
 #![expect(clippy::print_stdout, reason = "the digests are the result of `testing/upgrade`")]
 
+mod tools;
+
 use std::{env, fs, ops::RangeFrom, process::Command, thread};
 
 use bytes::Bytes;
