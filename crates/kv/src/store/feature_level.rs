@@ -14,6 +14,8 @@
 //! - Raise `highest` in [`Levels::KNOWN`], and add the level to `REVISIONS`.
 //! - Name the level in each new command ([`Spec::since`](crate::exec::spec::Spec::since)) and
 //!   setting ([`Setting::since`](crate::Setting::since)). Servers refuse both below that level.
+//! - Name the level of each new kind of proposal in `crates/replica/src/gate.rs`, which keeps it
+//!   out of the log below that level. The state machine must refuse it too.
 //! - For a new option or a changed result, check `Call::level`. Below the new level, the function
 //!   must behave exactly as before.
 //! - Write a new version of a record only from the new level on. Keep the code that reads the old
