@@ -1,5 +1,7 @@
 //! The ids and permits of client handles.
 
+use std::time::Duration;
+
 use tokio::runtime::Handle;
 
 use super::*;
