@@ -46,7 +46,7 @@ const LAST_SLOT: Spec = spec(103, "last-slot", 2, BARRIER_CLASS, FIRST, Inspects
 
 impl Command {
     /// Like [`Command::barrier`], but the reply is the last slot that the shard owns.
-    pub fn last_slot() -> Command {
+    fn last_slot() -> Command {
         Command::new(&LAST_SLOT, Database::FIRST, &[Bytes::new()]).expect("it has its key")
     }
 
