@@ -33,7 +33,7 @@ use crate::{
 /// The revision of each level from 2 on. Until a level is released, raise its revision whenever a
 /// write's result or step count changes. The revision of a released level never changes.
 const REVISIONS: &[u32] = &[
-    3, // Level 2
+    4, // Level 2
 ];
 
 const _: () = assert!(REVISIONS.len() as u32 + 1 == Levels::KNOWN.highest.0, "a level has no revision");
