@@ -225,7 +225,7 @@ impl Handshake {
                 Ok(Progress::NeedsBytes) => return Ok(None),
                 Ok(Progress::Done(peer)) => {
                     self.state = State::Ended;
-                    return Ok(Some(peer));
+                    return Ok(Some(*peer));
                 }
                 Err(error) => {
                     self.state = State::Ended;
@@ -296,7 +296,7 @@ impl Handshake {
                     self.prove(secret, &hellos, Role::Responder, out);
                 }
                 admitted.map_err(HandshakeError::NotAdmitted)?;
-                Ok(Progress::Done(peer))
+                Ok(Progress::Done(peer.into()))
             }
             _ => Err(HandshakeError::Malformed("handshake message out of order")),
         }
@@ -384,7 +384,7 @@ impl Handshake {
 enum Progress {
     Again,
     NeedsBytes,
-    Done(Peer),
+    Done(Box<Peer>),
 }
 
 impl Hellos {

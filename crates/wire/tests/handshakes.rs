@@ -289,7 +289,7 @@ fn binaries_without_a_common_protocol_report_each_other() {
     let newer = Identity { build: build("9.1", 90..=100), ..identity(1) };
     let (left, right) = run_unchanged(newer.clone(), identity(2));
     let (ours, theirs) = (Build::default(), Build { revisions: Revisions::default(), ..newer.build });
-    assert_eq!(right, Err(HandshakeError::Version { ours, theirs }));
+    assert_eq!(right, Err(HandshakeError::Version { ours: ours.into(), theirs: theirs.into() }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
     assert!(why.contains("but this member runs Pontoon 9.1 (protocols 90 to 100)"), "{why}");
     assert!(why.ends_with("upgrade the older one"), "{why}");
@@ -303,7 +303,7 @@ fn a_newer_version_is_reported_before_its_fields_are_parsed() {
         Build::default(),
         Build { levels: Levels::default(), revisions: Revisions::default(), ..build("8", 90..=100) },
     );
-    assert_eq!(end, Err(HandshakeError::Version { ours, theirs }));
+    assert_eq!(end, Err(HandshakeError::Version { ours: ours.into(), theirs: theirs.into() }));
 }
 
 #[test]

@@ -172,7 +172,7 @@ fn decode_hello(mut contents: Bytes, ours: &Build) -> Result<Hello, HandshakeErr
     // Checks the version before it reads the other fields, which may differ in another version.
     if build.common_protocol(ours).is_none() {
         let theirs = Build { version: printable(&build.version), ..build };
-        return Err(HandshakeError::Version { ours: ours.clone(), theirs });
+        return Err(HandshakeError::Version { ours: ours.clone().into(), theirs: theirs.into() });
     }
     if contents.len() < HELLO_FIXED_BYTES {
         return Err(SHORT);

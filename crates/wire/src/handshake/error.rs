@@ -21,9 +21,9 @@ pub enum HandshakeError {
     )]
     Version {
         /// This server's build.
-        ours: Build,
+        ours: Box<Build>,
         /// The other server's build.
-        theirs: Build,
+        theirs: Box<Build>,
     },
     /// The other binary supports a feature level, but doesn't announce its revision.
     #[error(
