@@ -369,9 +369,10 @@ impl Lane {
 
     fn may_use_any_shard(&self, first: &PendingRequest, pin: Option<Slot>) -> bool {
         let has_exec = || self.queue.iter().any(|request| matches!(request.kind, Kind::Exec { .. }));
-        first.seq.is_none()
-            && !self.has_subscription_change()
-            && !matches!(Place::of(first, pin), Place::Slot(_))
-            && !(matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec())
+        let must_stay = first.seq.is_some()
+            || self.has_subscription_change()
+            || matches!(Place::of(first, pin), Place::Slot(_))
+            || matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec();
+        !must_stay
     }
 }
