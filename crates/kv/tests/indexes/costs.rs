@@ -64,7 +64,8 @@ fn a_selective_query_samples_little_of_a_common_word() {
     let mut group = Group::new();
     run(&mut group, "FT.CREATE i SCHEMA user TAG n NUMERIC a TEXT b TEXT c TEXT d TEXT");
     let document = |n: usize| {
-        let [a, b, c, d] = [2, 3, 5, 7].map(|period| if n % period == 0 { "hats cats" } else { "hat cat" });
+        let [a, b, c, d] =
+            [2, 3, 5, 7].map(|period| if n.is_multiple_of(period) { "hats cats" } else { "hat cat" });
         command(&format!("HSET d{n} user u{} n {n} a '{a} w{}' b '{b}' c '{c}' d '{d}'", n % 200, n % 200))
     };
     for first in (0..2_000).step_by(100) {
