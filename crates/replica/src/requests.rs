@@ -181,8 +181,8 @@ impl Requests {
 
     /// Queues the initial settings that a new cluster can have only once its level is raised.
     ///
-    /// They bypass the gate, because they follow the raise in the cluster's first entry. If the
-    /// raise fails, every version can decode them, and refuses them as unknown.
+    /// These settings bypass the gate, because they follow the raise in the cluster's first entry.
+    /// If the raise fails, every version can decode them, and refuses them as unknown.
     pub(crate) fn propose_initial_settings(&mut self, settings: Vec<(Bytes, Bytes)>) {
         let proposal = Proposal::Admin { call: self.call_id(), change: Change::Set { settings } };
         self.calls.push_own(proposal);
