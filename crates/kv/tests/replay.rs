@@ -96,7 +96,9 @@ fn replay(path: &Path, level: FeatureLevel, is_recording: bool) -> Vec<String> {
         let recorded = lines.next_if(|(_, next)| next.starts_with(RESULT));
         let recorded = recorded.map(|(_, result)| &result[RESULT.len()..]);
         let actual = catch_unwind(AssertUnwindSafe(|| match parser.parse(line)? {
-            Line::Section(entry) => Some(section.insert(Replica::new(level)).apply(&entry)),
+            Line::Section(entry) => {
+                Some(section.insert(Replica::new(parser.level.unwrap_or(level))).apply(&entry))
+            }
             Line::Entry(entry) => Some(section.as_mut()?.apply(&entry)),
         }));
         let problem = match (actual, recorded) {

@@ -8,6 +8,7 @@
 //! | `entry FIELD...` | An entry with any payload, as specified in `docs/formats.md`. |
 //! | `= 3 5d1c09aa 7f20 +OK` | The entry's steps, state hash, payload hash, replies and messages. |
 //! | `let @name WORD...` | Defines an abbreviation for the rest of the file. |
+//! | `level 1` | Starts the file's later sections at this earlier level, to record an upgrade. |
 //! | `-- text` | A comment. |
 //!
 //! The word `ab*{3}` stands for `ababab`. A field is a varint such as `300`, raw bytes such as
@@ -17,7 +18,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use pontoon_kv::{ClusterTime, Encoding, Entry, Index, Proposals, SessionId, SessionKind, Term};
+use pontoon_kv::{
+    ClusterTime, Encoding, Entry, FeatureLevel, Index, Proposals, SessionId, SessionKind, Term,
+};
 
 use crate::common::{opening, plain, split, words};
 
@@ -35,6 +38,8 @@ pub(crate) enum Line {
 /// Turns the lines of one file into log entries.
 #[derive(Default)]
 pub(crate) struct Parser {
+    /// The level at which sections start, if it isn't the log's own.
+    pub(crate) level: Option<FeatureLevel>,
     abbreviations: BTreeMap<Bytes, Vec<Bytes>>,
     index: u64,
     clock: u64,
@@ -50,6 +55,10 @@ impl Parser {
             "let" => {
                 let (name, text) = rest.split_once(' ').expect("a name and its words");
                 self.abbreviations.insert(name.to_owned().into(), self.expand(text));
+                return None;
+            }
+            "level" => {
+                self.level = Some(FeatureLevel(rest.parse().expect("a feature level")));
                 return None;
             }
             "#" => {
