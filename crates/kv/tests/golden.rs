@@ -1,14 +1,17 @@
 //! The formats of docs/formats.md, byte for byte. Every version must stay readable, so a failing
 //! test calls for a new version, not for new bytes in the test.
 
+use std::collections::BTreeMap;
+
 use pontoon_kv::{
     Addresses, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, Command, Database, DirectoryId,
     EvictionPolicy, FeatureLevel, GroupId, Index, Levels, Limits, MemberPurpose, MetadataVersion, NodeId,
     Outcome, Proposal, Proposals, SessionId, SessionKind, Slot, SnapshotWriter, SplitStep,
     acl::{User, UserChange},
+    consistency::{Digest, Step},
 };
 
-use crate::{common::*, eviction::pick, quotas::set_quota};
+use crate::{common::*, eviction::pick, quotas::set_quota, step_limits::limited};
 
 fn hex(bytes: impl AsRef<[u8]>) -> String {
     bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
@@ -296,4 +299,121 @@ fn the_snapshot_encoding_is_frozen() {
     let end = ["03", "02000000", "18000000", "0100000000000000", hash, "c0051f16e0eaf955"];
     assert_eq!(blocks, [header.concat(), pairs.concat(), end.concat()]);
     assert_eq!(hex(group.hash().to_le_bytes()), hash);
+}
+
+#[track_caller]
+fn assert_encoding(proposal: Proposal, expected: &[&str]) {
+    let proposals = [proposal];
+    let payload = Proposals::encode(&proposals);
+    assert_eq!(hex(&payload), "020100".to_owned() + &fields(expected));
+    assert_eq!(Proposals::decode(payload).unwrap(), proposals);
+}
+
+#[test]
+fn the_encoding_of_level_2_requests_is_frozen() {
+    let request = |command| plain(SessionId(1 << 16), 1, command);
+    // Server with a step limit: session, seq, ack, attempt, limit; set.
+    assert_encoding(limited(request(set("k", "v")), 300), &["85 808004 01 01 01 ac02", "02 00 02 016b 0176"]);
+    let mut anna = User::new(bytes("anna"));
+    anna.change(b"+@search").unwrap();
+    let search = request(anna.permit(command("FT.SEARCH i *")).unwrap());
+    // Server; ft.search: number, database and flag, two arguments, user, creating entry.
+    assert_encoding(search, &["05 808004 01 01 01", "f902 80 02 0169 012a 04616e6e61 00"]);
+}
+
+#[test]
+fn the_encoding_of_consistency_checks_is_frozen() {
+    let digest = Digest { node: NodeId(4), state_bytes: 300, hash: 5, next: bytes("k") };
+    for (step, expected) in [
+        (Step::End(Index(9)), "03 09"),
+        (Step::Begin { after: Index(9), bytes: 300 }, "05 09 ac02"),
+        (Step::Report(Index(9), digest.into()), "06 09 04 ac02 05000000000000000000000000000000 016b"),
+        (Step::Copy { from: NodeId(4), to: NodeId(5) }, "07 04 05"),
+        (Step::Compare, "08 00"),
+        (Step::Dismiss, "09 00"),
+        (Step::Trust(NodeId(4)), "0a 04"),
+    ] {
+        assert_encoding(propose(Change::Check(step)), &["06 01 0700000000000000 30", expected]);
+    }
+}
+
+#[test]
+fn the_defaults_of_level_2_settings_are_frozen() {
+    let [old, mut added] = [FeatureLevel::FIRST, FeatureLevel::V0_2]
+        .map(|level| Group::at_level(level).machine.limits().settings());
+    added.retain(|setting| !old.contains(setting));
+    let mut expected = vec![(bytes("consistency-check-rate"), bytes("4194304"))];
+    expected.extend((0..16).map(|database| (bytes(format!("db{database}-reads")), bytes("0"))));
+    assert_eq!(added, expected);
+}
+
+/// Asserts that the store has each record. Spaces separate the fields of keys and records.
+#[track_caller]
+fn assert_records(group: &Group, expected: &[(&str, &[&str])]) {
+    let pairs = [HEAD, CHUNK, SYSTEM, 8].into_iter().flat_map(|space| group.pairs(space));
+    let records = BTreeMap::from_iter(pairs.map(|(key, record)| (hex(key), hex(record))));
+    for (key, record) in expected {
+        assert_eq!(records.get(&fields(&[key])), Some(&fields(record)), "{key}");
+    }
+}
+
+#[test]
+fn the_index_record_encoding_is_frozen() {
+    let mut group = Group::at_level(FeatureLevel::V0_2);
+    for line in ["FT.CREATE i SCHEMA t TEXT n NUMERIC", "HSET a t x n 1", "HSET b n x"] {
+        group.run(line);
+    }
+    let arguments = hex("\x07\x02ON\x04HASH\x06SCHEMA\x01t\x04TEXT\x01n\x07NUMERIC");
+    let reason = hex("Invalid numeric value: 'x' (field `n`)");
+    // The key, and for each field: sample, digest, words, span, entries.
+    let row = "0161 0c 020478 00 01 01 03000078 0101 12 020431 00 00 00 0a000abff0000000000000 00";
+    let records: &[(&str, &[&str])] = &[
+        // counts: version, keys, expiring keys, their times, expiring hashes, size, persistent size
+        ("0605 00", &["01 02 00 00000000000000000000000000000000 00 db02 9f01"]),
+        // definition: version, id, database, name, aliases, revival time, arguments
+        ("0620 0000000000200000", &["02 0000000000200000 00 0169 00 00", &arguments]),
+        ("0621 00 69", &["01 0000000000200000"]),
+        // state: version, corrupt, last id, documents, failures, words, size, removed, visited,
+        // backfill
+        ("08 0000000000200000 00", &["01 00 02 01 01 01 bc01 00 00 00"]),
+        ("08 0000000000200000 01", &["01 0162 26", &reason]),
+        // documents: version, status, id, fields, words, size, expiry of the key and of a field
+        ("08 0000000000200000 02 0ce444d8843f 62", &["01 01 02 02 00 41 00 00"]),
+        ("08 0000000000200000 02 3c871e964e1f 61", &["01 00 01 02 01 7b 00 00"]),
+        // rows: version, indexed, vectors, row; version, failed, key
+        ("08 0000000000200000 03 0000000000000001", &["01 00 00 22", row]),
+        ("08 0000000000200000 03 0000000000000002", &["01 01 0162"]),
+        // lists of the word, the numbers, the dictionary and all documents: version, pages, leaf
+        ("08 0000000000200000 04 0000 78", &["01 00 00 03 0100 00 0101 01"]),
+        ("08 0000000000200000 04 000a", &["01 00 00 0b 0000 08bff0000000000000 0101"]),
+        ("08 0000000000200000 04 fffe", &["01 00 00 03 0000 000078"]),
+        ("08 0000000000200000 04 ffff", &["01 00 00 03 0100 00 0101 01"]),
+    ];
+    assert_records(&group, records);
+}
+
+#[test]
+fn the_nested_json_encoding_is_frozen() {
+    let mut group = Group::at_level(FeatureLevel::V0_2);
+    let text = format!(r#""{}""#, "x".repeat(1_500));
+    group.execute(words(&["JSON.SET", "k", "$", &format!(r#"{{"a":1,"b":[{text},{text},{text}]}}"#)]));
+    let head = [
+        // form, revision; used pages, value id, free page, free pages, length of the pages
+        "09 81808002 02 0000000000200000 00 00 a523",
+        // the root is a leaf; an item with the key 0 and the text `"a":1`
+        "34 00 01 0500 00 2261223a31",
+        // an item with the key 1 and a nested container: label, length of the children
+        "02 2500 0101 00 042262223a 9a23",
+        // its root is an inner page, with two children: page, entries; the marker `[`
+        "1b 01 000a00 01000000 020000000000 000a00 02000000 010000000000 5b",
+        // the marker `:`, and the leaf of the name index: hashes and keys
+        "3a 00 06 0000 48c64770 0101 05 0000 e5503fd6 00",
+    ];
+    let item = format!("00 de05 {}", hex(text));
+    let records: &[(&str, &[&str])] = &[
+        ("02 00 1dcd4fda881d 6b", &head),
+        ("03 0000000000200000 00000001", &["00", &item, &item]),
+        ("03 0000000000200000 00000002", &["00", &item]),
+    ];
+    assert_records(&group, records);
 }
