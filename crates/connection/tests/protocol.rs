@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::protocol::{
-    Announcement, ApplyState, Cause, Changes, Condition, Control, Envelope, Notice, Position, ReportedState,
-    Role, Status,
+    Announcement, ApplyState, Cause, Changes, Condition, Control, CredentialStatus, Envelope, Greeting,
+    Notice, Position, ReportedState, Role, Status,
 };
-use pontoon_kv::{Database, Grant, Seq, SessionId, Topic};
+use pontoon_kv::{Database, Grant, NodeId, Seq, SessionId, Topic};
+use pontoon_resp::Reply;
 
 fn words(text: &'static str) -> Vec<Bytes> {
     text.split(' ').map(Bytes::from).collect()
@@ -120,4 +121,28 @@ fn notices_keep_their_version_5_encoding() {
 fn unordered_links_keep_their_encoding() {
     assert_eq!(Control::parse(&words("PROXY UNORDERED")), Some(Control::Unordered));
     assert_notice(Notice::Seek(-2), "*2 +seek :-2");
+}
+
+#[test]
+fn credential_reports_keep_their_encoding() {
+    for (request, expiry_s, is_unusable) in
+        [("PROXY CREDENTIALS 300 0", 300, false), ("PROXY CREDENTIALS 0 1", 0, true)]
+    {
+        let status = CredentialStatus { expiry_s, is_unusable };
+        assert_eq!(Control::parse(&words(request)), Some(Control::Credentials(status)));
+    }
+}
+
+#[test]
+fn greetings_keep_their_encoding() {
+    for (status, is_anonymous, member) in [
+        ("OK", false, None),
+        ("ANONYMOUS", true, None),
+        ("OK 4", false, Some(4)),
+        ("ANONYMOUS 4", true, Some(4)),
+    ] {
+        let greeting = Greeting { is_anonymous, member: member.map(NodeId) };
+        assert_eq!(Greeting::parse(format!("+{status}\r\n").as_bytes()), greeting);
+        assert_eq!(Reply::from(greeting), Reply::Status(status.into()));
+    }
 }

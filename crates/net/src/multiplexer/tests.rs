@@ -196,6 +196,22 @@ fn frames_match_proxy_protocol_5() {
     assert_eq!((FrameBytes::DEFAULT.0, windows, HISTORY_FRAMES), (32 << 10, [256 << 10, 1 << 20], 64));
 }
 
+/// Proxies and servers rely on these bytes and sizes from 0.2.0 on.
+#[test]
+fn the_pool_keeps_its_frames_and_sizes() {
+    let [mut server, mut proxy] = [Side::Server, Side::Proxy].map(|side| Multiplexer::new(side, FRAME));
+    let mut bytes = BytesMut::new();
+    proxy.open(7);
+    proxy.take_output(&mut bytes, Waker::noop());
+    assert_eq!(bytes[..], [0, 7, 0, 4, 7, 0], "an open, and a credit of 0");
+    server.receive(&mut bytes).unwrap();
+    server.take_output(&mut bytes, Waker::noop());
+    assert_eq!(bytes[..], [4, 7, 0]);
+    proxy.receive(&mut bytes).unwrap();
+    assert!(server.has_pool() && proxy.has_pool());
+    assert_eq!((FrameBytes::DEFAULT.assured(), FrameBytes::DEFAULT.pooled()), (16 << 10, 2 << 20));
+}
+
 /// Writes as much as the streams `0..count` may.
 fn flood(proxy: &mut Multiplexer, server: &mut Multiplexer, count: u64) {
     for id in 0..count {
