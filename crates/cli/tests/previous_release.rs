@@ -21,7 +21,9 @@ use crate::{
 
 const NEW: &str = env!("CARGO_BIN_EXE_pontoon");
 /// The highest feature level of the previous release.
-const OLD_LEVEL: FeatureLevel = FeatureLevel::FIRST;
+const OLD_LEVEL: FeatureLevel = FeatureLevel::V0_2;
+/// Whether there is anything to finalize. If not, a rollback always remains possible.
+const HAS_NEW_LEVEL: bool = OLD_LEVEL.0 < Levels::KNOWN.highest.0;
 
 /// Runs a command and folds its reply into a key, so that digests cover replies as well as data.
 const RECORD_REPLY: &str = "
@@ -30,16 +32,9 @@ local reply = redis.pcall(unpack(ARGV))
 redis.call('SET', 'replies', redis.sha1hex(before .. cmsgpack.pack(reply)))
 ";
 
-/// Requests for the new features, which both versions must refuse alike before the upgrade.
-const PREMATURE: [&str; 7] = [
-    "LMOVEM a b LEFT LEFT",
-    "XREAD MAXCOUNT 1 STREAMS a 0",
-    "FT.CREATE early SCHEMA a TAG",
-    "FT._LIST",
-    "FT.SEARCH early *",
-    "ACL SETUSER early +@search",
-    "ACL SETUSER early +ft.search",
-];
+/// Requests for the features of the new level, if there is one, which both versions must refuse
+/// alike before the upgrade.
+const PREMATURE: &[&str] = &[];
 
 const CREATE: &str = "FT.CREATE items PREFIX 1 item: SCHEMA color TAG";
 const SEARCH: [&str; 6] = ["FT.SEARCH", "items", "@color:{red}", "LIMIT", "0", "0"];
@@ -106,6 +101,7 @@ impl Deployment {
     }
 
     fn assert_not_upgraded(&mut self) {
+        assert_eq!(PREMATURE.is_empty(), !HAS_NEW_LEVEL, "list the new level's features in PREMATURE");
         for id in 1..=3 {
             assert_eq!(self.cluster.figure(id, "raft_feature_level"), Some(OLD_LEVEL.0.into()));
             let mut client = self.cluster.connect(id);
@@ -170,9 +166,11 @@ fn a_cluster_upgrades_rolls_back_and_upgrades_again() {
         }
     }
     deployment.check_ways_back();
-    let is_named = || deployment.tool(NEW, "doctor --json").stdout.contains("outdated-archiver");
-    deployment.cluster.wait_until("the doctor names the old archiver", is_named);
-    deployment.tool(NEW, "upgrade").expect(1, &["restart every archiver"]);
+    if HAS_NEW_LEVEL {
+        let is_named = || deployment.tool(NEW, "doctor --json").stdout.contains("outdated-archiver");
+        deployment.cluster.wait_until("the doctor names the old archiver", is_named);
+        deployment.tool(NEW, "upgrade").expect(1, &["restart every archiver"]);
+    }
     drop(old_archiver);
     let archiver = archive.start(&deployment.cluster, &[]);
     assert_eq!(deployment.client.ask("HSET item:1 color red"), Reply::Integer(1));
@@ -189,7 +187,7 @@ fn a_cluster_upgrades_rolls_back_and_upgrades_again() {
     assert_eq!(deployment.client.call(&SEARCH), both);
     deployment.client.ask("FT.CREATE failing PREFIX 1 item: SCHEMA color NUMERIC");
     let is_reported = || deployment.tool(old, "doctor").text().contains("can't be indexed");
-    deployment.cluster.wait_until("the old doctor shows the new kind of problem", is_reported);
+    deployment.cluster.wait_until("the old doctor shows a problem of the new servers", is_reported);
 
     // With only the first base backup, the restore replays both versions' entries and the upgrade.
     archive.await_writes(&deployment.cluster);
@@ -203,13 +201,18 @@ fn a_cluster_upgrades_rolls_back_and_upgrades_again() {
         assert_eq!(restored.call(&["GET", "replies"]), bulk(&text(&deployment.client.ask("GET replies"))));
     }
 
-    deployment.tool(old, "verify after").expect(1, &["run a newer version"]);
-    let cluster = &mut deployment.cluster;
-    cluster.terminate(2);
-    cluster.set_program(old);
-    cluster.restart(2);
-    assert!(!cluster.await_end(2).success());
-    cluster.await_log(2, "run a newer version");
+    if HAS_NEW_LEVEL {
+        deployment.tool(old, "verify after").expect(1, &["run a newer version"]);
+        let cluster = &mut deployment.cluster;
+        cluster.terminate(2);
+        cluster.set_program(old);
+        cluster.restart(2);
+        assert!(!cluster.await_end(2).success());
+        cluster.await_log(2, "run a newer version");
+    } else {
+        deployment.tool(old, "verify after").expect(0, &[]);
+        deployment.install(2, old);
+    }
 }
 
 #[test]
