@@ -1,5 +1,5 @@
-//! The project's own rules, as ordinary tests: layers, the language of comments, the length of
-//! files, and documents that name existing files and functions. See `tests/`.
+//! The project's own rules, as ordinary tests: crates and modules respect their layers, every test
+//! gets run, and documents refer only to files, functions and tests that exist. See `tests/`.
 
 use std::{
     fs,

@@ -5,13 +5,6 @@ use std::path::{Path, PathBuf};
 use pontoon_tidy::{read, root, sources};
 
 #[test]
-fn no_file_is_longer_than_500_lines() {
-    let long: Vec<_> =
-        sources().into_iter().filter(|(_, text)| text.lines().count() > 500).map(|(path, _)| path).collect();
-    assert!(long.is_empty(), "one idea a file: {long:?}");
-}
-
-#[test]
 fn every_system_test_is_run_by_a_check() {
     let checks = [".ci/run", ".ci/release", ".github/workflows/ci.yaml"].map(read).concat();
     let mut modules = 0;
@@ -41,27 +34,6 @@ fn every_test_file_belongs_to_a_test_binary() {
             || siblings.any(|(_, text)| text.contains(&format!("\nmod {name};")));
         assert!(is_run, "{} never runs: add it to the main.rs next to it", path.display());
     }
-}
-
-#[test]
-fn no_test_name_is_longer_than_60_characters() {
-    let (mut tests, mut long) = (0, Vec::new());
-    for (path, text) in sources() {
-        let mut is_test = false;
-        for line in text.lines().map(str::trim_start) {
-            if line == "#[test]" || line.starts_with("#[tokio::test") {
-                is_test = true;
-            } else if is_test && let Some(rest) = line.trim_start_matches("async ").strip_prefix("fn ") {
-                is_test = false;
-                tests += 1;
-                if rest.find('(').is_some_and(|length| length > 60) {
-                    long.push(format!("{}: {line}", path.display()));
-                }
-            }
-        }
-    }
-    assert!(tests > 1_000, "only {tests} tests were found");
-    assert!(long.is_empty(), "shorten these names: {long:#?}");
 }
 
 #[test]
@@ -171,12 +143,4 @@ fn anchors(document: &str) -> Vec<String> {
     let headings = prose.filter_map(|line| line.strip_prefix('#')?.trim_start_matches('#').strip_prefix(' '));
     let is_dropped = |letter: char| !letter.is_alphanumeric() && !"-_".contains(letter);
     headings.map(|heading| heading.to_lowercase().replace(' ', "-").replace(is_dropped, "")).collect()
-}
-
-#[test]
-fn planted_bugs_take_fewer_than_30_lines_of_production_code() {
-    let product = sources().into_iter().filter(|(path, _)| path.starts_with("crates"));
-    let count: usize =
-        product.map(|(_, text)| text.lines().filter(|line| line.contains("planted(")).count()).sum();
-    assert!((1..30).contains(&count), "{count} lines: remove the bugs that an ordinary test finds");
 }

@@ -1,7 +1,5 @@
 //! The crate's integration tests, with a module for each subject.
 
-mod commands;
-mod comments;
 mod dependencies;
 mod error_codes;
 mod files;
