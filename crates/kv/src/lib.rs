@@ -123,6 +123,7 @@ pub use redis::{
     limit::{FixedLimit, Limit},
     numbers, rdb,
     reply::CommandError,
+    value_type::ValueType,
 };
 pub use store::{
     Applied, ConfState, Reader, Store, StoreError, WriteBatch,

@@ -1,5 +1,5 @@
-//! Stateless parts of Redis compatibility: errors, numbers, glob patterns, key slots, and the
-//! geohash, HyperLogLog, JSON and RDB formats.
+//! Stateless parts of Redis compatibility: errors, numbers, glob patterns, key slots, value types,
+//! and the geohash, HyperLogLog, JSON and RDB formats.
 
 pub(crate) mod argv;
 pub(crate) mod decimal;
@@ -13,3 +13,4 @@ pub mod numbers;
 pub mod rdb;
 pub(crate) mod reply;
 pub(crate) mod slot;
+pub(crate) mod value_type;

@@ -19,9 +19,8 @@ use pontoon_cli_support::{
     },
 };
 use pontoon_kv::{
-    Database, GroupId, Reader as State,
+    Database, GroupId, Reader as State, ValueType,
     export::{self, Loss, Sink, Target},
-    json,
 };
 use pontoon_storage::backup;
 
@@ -203,9 +202,18 @@ impl Sink for Writer<'_> {
         self.error.is_none()
     }
 
-    fn on_key(&mut self, database: Database, key: &[u8], type_name: &str, losses: &[Loss]) {
+    fn on_key(&mut self, database: Database, key: &[u8], value_type: ValueType, losses: &[Loss]) {
         self.keys += 1;
-        self.documents += u64::from(type_name == json::TYPE_NAME);
+        match value_type {
+            // The report names the module that a server needs to load these keys.
+            ValueType::Json => self.documents += 1,
+            ValueType::String
+            | ValueType::Hash
+            | ValueType::List
+            | ValueType::Set
+            | ValueType::SortedSet
+            | ValueType::Stream => {}
+        }
         self.keys_with_losses += u64::from(!losses.is_empty());
         self.progress.set(self.keys);
         for loss in losses {

@@ -9,11 +9,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_kv::json;
+use pontoon_kv::{ValueType, json};
 use pontoon_resp::{ErrorCode, Reply};
 
 use self::streams::{Facts, Group, Pending, StreamId};
-use crate::reader::{Reader, Words, array, on_key, scanned, text, texts};
+use crate::reader::{Reader, ReportedType, Words, array, on_key, scanned, text, texts};
 
 /// Number of elements in the first page of a collection, whose elements may be large.
 const FIRST_COUNT: usize = 64;
@@ -94,19 +94,21 @@ struct Task {
 }
 
 impl Step {
-    /// Returns the steps that read a whole value of this `TYPE`. An unknown type has none.
-    pub(crate) fn first(kind: &str) -> Vec<Step> {
+    /// Returns the steps that read a whole value of this type. A foreign type has none.
+    pub(crate) fn first(kind: &ReportedType) -> Vec<Step> {
         let scan = |command| vec![Step::Scan { command, cursor: "0".into() }];
         match kind {
-            "string" => vec![Step::Text { offset: 0 }],
-            "bitmap" => vec![Step::Bitmap],
-            json::TYPE_NAME => vec![Step::Json],
-            "list" => vec![Step::List { start: 0 }],
-            "set" => scan("SSCAN"),
-            "zset" => scan("ZSCAN"),
-            "hash" => scan("HSCAN"),
-            "stream" => vec![Step::Facts, Step::Entries { start: StreamId::ZERO }],
-            _ => Vec::new(),
+            ReportedType::Native(value_type) => match value_type {
+                ValueType::String => vec![Step::Text { offset: 0 }],
+                ValueType::Hash => scan("HSCAN"),
+                ValueType::List => vec![Step::List { start: 0 }],
+                ValueType::Set => scan("SSCAN"),
+                ValueType::SortedSet => scan("ZSCAN"),
+                ValueType::Stream => vec![Step::Facts, Step::Entries { start: StreamId::ZERO }],
+                ValueType::Json => vec![Step::Json],
+            },
+            ReportedType::Bitmap => vec![Step::Bitmap],
+            ReportedType::Foreign(_) => Vec::new(),
         }
     }
 

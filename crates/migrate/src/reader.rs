@@ -18,6 +18,7 @@ use pontoon_cli_support::{
     },
     terminal::failure::Failure,
 };
+use pontoon_kv::ValueType;
 use pontoon_resp::{ErrorCode, Reply, encode_request};
 
 use crate::source::Source;
@@ -57,10 +58,47 @@ enum Side {
 /// The type and the expiry of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// The reply to `TYPE`.
-    pub(crate) kind: String,
+    pub(crate) kind: ReportedType,
     /// Unix time in ms.
     pub(crate) expiry: Option<i64>,
+}
+
+/// A server's reply to `TYPE` for an existing key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum ReportedType {
+    Native(ValueType),
+    /// A Kvrocks bitmap, which is a string in Redis and Pontoon.
+    Bitmap,
+    /// The name of a type that Pontoon doesn't support, such as a module's.
+    Foreign(String),
+}
+
+impl ReportedType {
+    fn parse(name: &str) -> ReportedType {
+        match ValueType::from_name(name) {
+            Some(value_type) => ReportedType::Native(value_type),
+            None if name == "bitmap" => ReportedType::Bitmap,
+            None => ReportedType::Foreign(name.to_string()),
+        }
+    }
+
+    /// Returns the type that the value has in Pontoon, or `None` if the type is foreign.
+    pub(crate) fn value_type(&self) -> Option<ValueType> {
+        match self {
+            ReportedType::Native(value_type) => Some(*value_type),
+            ReportedType::Bitmap => Some(ValueType::String),
+            ReportedType::Foreign(_) => None,
+        }
+    }
+
+    /// Returns the name of the type in Pontoon, or the server's own name for a foreign type.
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            ReportedType::Native(value_type) => value_type.name(),
+            ReportedType::Bitmap => ValueType::String.name(),
+            ReportedType::Foreign(name) => name,
+        }
+    }
 }
 
 impl Reader {
@@ -247,7 +285,7 @@ impl Reader {
         let head = |pair: &[Reply]| match pair {
             [Reply::Status(kind), Reply::Integer(ms)] => {
                 let expiry = (*ms >= 0).then(|| ms.saturating_add(base_ms));
-                Ok((kind != "none" && *ms != -2).then(|| Head { kind: kind.to_string(), expiry }))
+                Ok((kind != "none" && *ms != -2).then(|| Head { kind: ReportedType::parse(kind), expiry }))
             }
             [Reply::Status(_), reply] => Err(self.unexpected(command, reply)),
             _ => Err(self.unexpected("TYPE", &pair[0])),

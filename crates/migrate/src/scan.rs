@@ -15,7 +15,7 @@ use pontoon_cli_support::terminal::{
     progress::{Progress, Unit},
 };
 use pontoon_kv::{
-    json,
+    ValueType,
     rdb::{self, Input, Malformed},
 };
 use pontoon_resp::{Reply, encode_request};
@@ -23,7 +23,7 @@ use pontoon_resp::{Reply, encode_request};
 use crate::{
     filter::Filter,
     pages::{self, Part, Step},
-    reader::{Head, Reader, Words, on_key, quoted, words},
+    reader::{Head, Reader, ReportedType, Words, on_key, quoted, words},
     source::Source,
 };
 
@@ -173,11 +173,18 @@ impl Scanner<'_> {
     ) -> Result<BTreeMap<usize, String>, Failure> {
         let (mut steps, mut failures) = (Vec::new(), BTreeMap::new());
         for (index, (key, head)) in found.iter().enumerate() {
-            let failure = match Step::first(&head.kind) {
-                first if first.is_empty() => Some(format!("unsupported type {}", head.kind)),
-                _ if head.kind == "stream" => streams::copy(self, key, &names[index], commands)?,
-                first => {
-                    steps.extend(first.into_iter().map(|step| (index, step)));
+            let failure = match head.kind.value_type() {
+                None => Some(format!("unsupported type {}", head.kind.name())),
+                Some(ValueType::Stream) => streams::copy(self, key, &names[index], commands)?,
+                Some(
+                    ValueType::String
+                    | ValueType::Hash
+                    | ValueType::List
+                    | ValueType::Set
+                    | ValueType::SortedSet
+                    | ValueType::Json,
+                ) => {
+                    steps.extend(Step::first(&head.kind).into_iter().map(|step| (index, step)));
                     None
                 }
             };
@@ -206,17 +213,19 @@ impl Scanner<'_> {
         if !self.trusts_dump {
             return Ok(keys);
         }
-        let size = |head: &Head| match &*head.kind {
-            "string" => ("STRLEN", DUMP_TEXT_BYTES_MAX),
-            "list" => ("LLEN", DUMP_ELEMENTS_MAX),
-            "set" => ("SCARD", DUMP_ELEMENTS_MAX),
-            "zset" => ("ZCARD", DUMP_ELEMENTS_MAX),
-            "hash" => ("HLEN", DUMP_ELEMENTS_MAX),
-            "stream" => ("XLEN", DUMP_ELEMENTS_MAX),
-            // The text of `JSON.GET` is the same in all versions, unlike the dump.
-            json::TYPE_NAME => ("EXISTS", 0),
-            // Dump unknown types, so that the import can report them by name.
-            _ => ("EXISTS", 1),
+        let size = |head: &Head| match head.kind {
+            ReportedType::Native(value_type) => match value_type {
+                ValueType::String => ("STRLEN", DUMP_TEXT_BYTES_MAX),
+                ValueType::Hash => ("HLEN", DUMP_ELEMENTS_MAX),
+                ValueType::List => ("LLEN", DUMP_ELEMENTS_MAX),
+                ValueType::Set => ("SCARD", DUMP_ELEMENTS_MAX),
+                ValueType::SortedSet => ("ZCARD", DUMP_ELEMENTS_MAX),
+                ValueType::Stream => ("XLEN", DUMP_ELEMENTS_MAX),
+                // The text of `JSON.GET` is the same in all versions, unlike the dump.
+                ValueType::Json => ("EXISTS", 0),
+            },
+            // Dump other types, so that the import can report them by name.
+            ReportedType::Bitmap | ReportedType::Foreign(_) => ("EXISTS", 1),
         };
         let sizes = self.reader.replies(keys.iter().map(|(key, head)| on_key(size(head).0, key, &[])))?;
         let (mut small, mut others) = (Vec::new(), Vec::new());
@@ -229,7 +238,7 @@ impl Scanner<'_> {
             match reply {
                 Reply::Bytes(payload)
                     if payload.len() <= PAYLOAD_BYTES_MAX && is_readable(&payload)
-                        || Step::first(&head.kind).is_empty() =>
+                        || matches!(head.kind, ReportedType::Foreign(_)) =>
                 {
                     let expiry = head.expiry.unwrap_or(0).to_string();
                     visit(on_key("RESTORE", key, &[expiry.as_bytes(), &payload, b"ABSTTL"]))
@@ -265,25 +274,38 @@ fn is_readable(payload: &Bytes) -> bool {
 }
 
 /// Writes the commands that add a part to any value but a stream.
-fn put_part(commands: &mut dyn Commands, key: &Bytes, kind: &str, part: Part) -> Result<(), Failure> {
-    match (part, kind) {
-        (Part::Text(0, bytes), _) => commands.put(on_key("SET", key, &[&bytes])),
-        (Part::Text(offset, bytes), _) => commands.extend_text(key, offset, &bytes),
-        (Part::Json(text), _) => commands.put(on_key("RESTORE", key, &[b"0", &rdb::json_payload(&text)])),
-        (Part::Elements(elements), "list") => put_all(commands, "RPUSH", key, elements.chunks(1)),
-        (Part::Elements(members), "set") => put_all(commands, "SADD", key, members.chunks(1)),
-        (Part::Elements(mut pairs), "zset") => {
-            pairs.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
-            put_all(commands, "ZADD", key, pairs.chunks(2))
-        }
-        (Part::Elements(pairs), _) => put_all(commands, "HSET", key, pairs.chunks(2)),
-        (Part::FieldExpiries { fields, gone }, _) => {
+fn put_part(
+    commands: &mut dyn Commands,
+    key: &Bytes,
+    kind: &ReportedType,
+    part: Part,
+) -> Result<(), Failure> {
+    match part {
+        Part::Text(0, bytes) => commands.put(on_key("SET", key, &[&bytes])),
+        Part::Text(offset, bytes) => commands.extend_text(key, offset, &bytes),
+        Part::Json(text) => commands.put(on_key("RESTORE", key, &[b"0", &rdb::json_payload(&text)])),
+        Part::Elements(mut elements) => match kind.value_type() {
+            Some(ValueType::Hash) => put_all(commands, "HSET", key, elements.chunks(2)),
+            Some(ValueType::List) => put_all(commands, "RPUSH", key, elements.chunks(1)),
+            Some(ValueType::Set) => put_all(commands, "SADD", key, elements.chunks(1)),
+            Some(ValueType::SortedSet) => {
+                elements.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
+                put_all(commands, "ZADD", key, elements.chunks(2))
+            }
+            Some(ValueType::String | ValueType::Stream | ValueType::Json) | None => {
+                unreachable!("{kind:?} isn't read as elements")
+            }
+        },
+        Part::FieldExpiries { fields, gone } => {
             put_all(commands, "HDEL", key, gone.chunks(1))?;
             fields.iter().try_for_each(|(field, ms)| {
                 commands.put(on_key("HPEXPIREAT", key, &[ms.to_string().as_bytes(), b"FIELDS", b"1", field]))
             })
         }
-        (part, _) => unreachable!("only a stream has {part:?}"),
+        Part::Entries(_) | Part::Facts(_) | Part::Groups(_) | Part::Consumers(..) | Part::Pending(..) => {
+            unreachable!("only a stream has {part:?}")
+        }
+        Part::Failed(_) => unreachable!("the caller handles failures"),
     }
 }
 

@@ -153,14 +153,7 @@ fn exists(call: &mut Call) -> Result<Reply, Failure> {
 
 fn type_of(call: &mut Call) -> Result<Reply, Failure> {
     let head = call.load(&call.args()[0])?;
-    Ok(Reply::Status(head.map_or("none", |head| type_name(&head.value)).into()))
-}
-
-pub(super) fn type_name(value: &Value) -> &'static str {
-    match value {
-        Value::String(_) => "string",
-        Value::Collection(collection) => collection.kind.name(),
-    }
+    Ok(Reply::Status(head.map_or("none", |head| head.value.value_type().name()).into()))
 }
 
 fn rename(call: &mut Call) -> Result<Reply, Failure> {
@@ -341,8 +334,8 @@ fn scan(call: &mut Call) -> Result<Reply, Failure> {
             return true;
         };
         seen += 1;
-        let is_wanted =
-            of_type.is_none_or(|wanted| wanted.eq_ignore_ascii_case(type_name(&head.value).as_bytes()));
+        let is_wanted = of_type
+            .is_none_or(|wanted| wanted.eq_ignore_ascii_case(head.value.value_type().name().as_bytes()));
         !is_wanted || found.add(key)
     })?;
     let cursor = Reply::Bytes(next.to_string().into());

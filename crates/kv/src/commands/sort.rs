@@ -39,11 +39,7 @@ fn execute(call: &mut Call, may_store: bool) -> Result<Reply, Failure> {
     let mut plan = Plan::parse(call, may_store)?;
     let source = match call.load(&call.args()[0])?.map(|head| head.value) {
         None => Collection::empty(Kind::List),
-        Some(Value::Collection(collection))
-            if matches!(collection.kind, Kind::List | Kind::Set | Kind::SortedSet) =>
-        {
-            collection
-        }
+        Some(Value::Collection(collection)) if is_sortable(collection.kind) => collection,
         Some(_) => return Err(CommandError::WRONG_TYPE.into()),
     };
     if plan.keeps_order && source.kind == Kind::Set {
@@ -265,6 +261,13 @@ impl Pattern {
             }
             _ => Ok(None),
         }
+    }
+}
+
+fn is_sortable(kind: Kind) -> bool {
+    match kind {
+        Kind::List | Kind::Set | Kind::SortedSet => true,
+        Kind::Hash | Kind::Stream | Kind::Json => false,
     }
 }
 

@@ -58,9 +58,8 @@ use self::{
     paged::Copier,
 };
 use crate::{
-    Failure, Reader, StoreError,
+    Failure, Reader, StoreError, ValueType,
     codec::{DecodeError, Decoder, put_bytes, varint_len},
-    redis::json,
     store::layout::corrupt,
 };
 
@@ -94,15 +93,14 @@ impl Kind {
     pub(crate) const ALL: [Kind; 6] =
         [Kind::Hash, Kind::List, Kind::Set, Kind::SortedSet, Kind::Stream, Kind::Json];
 
-    /// Name in the reply to `TYPE`.
-    pub(crate) fn name(self) -> &'static str {
+    pub(crate) fn value_type(self) -> ValueType {
         match self {
-            Kind::Hash => "hash",
-            Kind::List => "list",
-            Kind::Set => "set",
-            Kind::SortedSet => "zset",
-            Kind::Json => json::TYPE_NAME,
-            Kind::Stream => "stream",
+            Kind::Hash => ValueType::Hash,
+            Kind::List => ValueType::List,
+            Kind::Set => ValueType::Set,
+            Kind::SortedSet => ValueType::SortedSet,
+            Kind::Stream => ValueType::Stream,
+            Kind::Json => ValueType::Json,
         }
     }
 }
@@ -122,10 +120,15 @@ pub(crate) struct Collection {
 
 impl Collection {
     pub(crate) fn empty(kind: Kind) -> Collection {
-        if kind == Kind::Stream {
-            return Stream::new().close();
+        match kind {
+            Kind::Stream => Stream::new().close(),
+            Kind::Hash | Kind::List | Kind::Set | Kind::SortedSet | Kind::Json => Collection {
+                kind,
+                pages: Pages::default(),
+                root: page::EMPTY_LEAF.into(),
+                rest: Bytes::new(),
+            },
         }
-        Collection { kind, pages: Pages::default(), root: page::EMPTY_LEAF.into(), rest: Bytes::new() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -134,7 +137,10 @@ impl Collection {
 
     /// Whether the key survives with this value. Only streams and documents may be empty.
     pub(crate) fn may_stay(&self) -> bool {
-        matches!(self.kind, Kind::Stream | Kind::Json) || !self.is_empty()
+        match self.kind {
+            Kind::Stream | Kind::Json => true,
+            Kind::Hash | Kind::List | Kind::Set | Kind::SortedSet => !self.is_empty(),
+        }
     }
 
     /// The expiries of a hash's fields. `None`: no field has one.
@@ -208,12 +214,15 @@ impl Collection {
         if !self.may_stay() {
             return Err(corrupt("a collection", "it is empty"));
         }
-        if self.kind == Kind::Stream {
-            stream::verify(&mut check, &self.rest)?;
-        } else if self.kind == Kind::Hash {
-            hash::verify(&mut check, &self.rest, len)?;
-        } else if !self.rest.is_empty() && check.tree(&self.rest, Order::Keys, &mut |_| ())? != len {
-            return Err(corrupt("a sorted set", "its trees have different lengths"));
+        match self.kind {
+            Kind::Stream => stream::verify(&mut check, &self.rest)?,
+            Kind::Hash => hash::verify(&mut check, &self.rest, len)?,
+            Kind::SortedSet => {
+                if !self.rest.is_empty() && check.tree(&self.rest, Order::Keys, &mut |_| ())? != len {
+                    return Err(corrupt("a sorted set", "its trees have different lengths"));
+                }
+            }
+            Kind::List | Kind::Set | Kind::Json => {}
         }
         check.finish()
     }
@@ -240,5 +249,18 @@ impl Paged for Collection {
             rest.extend(copier.tree(records, &second_root)?);
         }
         Ok(Collection { kind: self.kind, pages: copier.finish(), root, rest: rest.into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The tools would mistake a type that is missing from [`ValueType::ALL`] for a foreign one.
+    #[test]
+    fn the_type_of_every_collection_is_recognized_by_its_name() {
+        for value_type in Kind::ALL.map(Kind::value_type) {
+            assert_eq!(ValueType::from_name(value_type.name()), Some(value_type));
+        }
     }
 }

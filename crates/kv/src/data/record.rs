@@ -12,7 +12,7 @@ use bytes::{BufMut, Bytes};
 
 use super::collection::{Bitmap, Collection, FieldExpiries, Kind, Pages};
 use crate::{
-    ClusterTime, CommandError, Database, Index, LongString, Reader, StoreError,
+    ClusterTime, CommandError, Database, Index, LongString, Reader, StoreError, ValueType,
     codec::{DecodeError, Decoder, put_bytes, put_varint, varint_len},
     store::{
         arena::Arena,
@@ -79,6 +79,13 @@ pub(crate) enum Value {
 }
 
 impl Value {
+    pub(crate) fn value_type(&self) -> ValueType {
+        match self {
+            Value::String(_) => ValueType::String,
+            Value::Collection(collection) => collection.kind.value_type(),
+        }
+    }
+
     pub(crate) fn field_expiries(&self) -> Option<FieldExpiries> {
         match self {
             Value::String(_) => None,

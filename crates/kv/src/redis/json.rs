@@ -22,7 +22,7 @@ pub use self::{
 use crate::{CommandError, FixedLimit};
 
 /// The reply to `TYPE` for a document.
-pub const TYPE_NAME: &str = "ReJSON-RL";
+pub(super) const TYPE_NAME: &str = "ReJSON-RL";
 
 /// Maximum nesting depth of arrays and objects.
 pub(crate) const DEPTH_MAX: usize = 127;

@@ -7,15 +7,12 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_kv::{
-    hyperloglog_registers,
-    json::{self, Node},
-};
+use pontoon_kv::{ValueType, hyperloglog_registers, json::Node};
 use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
 
 use crate::{
     pages::{self, Part, Step, streams::StreamId},
-    reader::{Head, Reader, now_ms},
+    reader::{Reader, ReportedType, now_ms},
 };
 
 /// Tolerance for clock skew and for estimated expiry times.
@@ -42,8 +39,8 @@ impl Digest {
 
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
-    /// The type. Empty if the key is missing.
-    kind: String,
+    /// The type, or `None` if the key is missing.
+    kind: Option<ReportedType>,
     expiry: Option<i64>,
     is_expiry_exact: bool,
     first_field_expiry: Option<i64>,
@@ -69,15 +66,13 @@ pub(crate) struct Summary {
 pub(crate) fn read(reader: &mut Reader, keys: &[Bytes]) -> Result<Vec<Summary>, Failure> {
     let (mut summaries, mut steps) = (Vec::new(), Vec::new());
     for (index, head) in reader.heads(keys)?.into_iter().enumerate() {
-        let Head { kind, expiry } = head.unwrap_or(Head { kind: String::new(), expiry: None });
-        steps.extend(Step::first(&kind).into_iter().map(|step| (index, step)));
-        let kind = if kind == "bitmap" { "string".to_string() } else { kind };
-        summaries.push(Summary {
-            kind,
-            expiry,
-            is_expiry_exact: reader.has_exact_expiries,
-            ..Summary::default()
-        });
+        let mut summary = Summary { is_expiry_exact: reader.has_exact_expiries, ..Summary::default() };
+        if let Some(head) = head {
+            steps.extend(Step::first(&head.kind).into_iter().map(|step| (index, step)));
+            summary.kind = Some(head.kind);
+            summary.expiry = head.expiry;
+        }
+        summaries.push(summary);
     }
     pages::read(reader, keys, steps, |index, part| {
         summaries[index].add(part);
@@ -136,21 +131,30 @@ impl Summary {
     }
 
     fn add_elements(&mut self, elements: &[Bytes]) {
+        let value_type = self.value_type();
         let digest = &mut self.elements;
-        match &*self.kind {
-            "list" => {
+        match value_type {
+            Some(ValueType::Hash) => elements.chunks(2).for_each(|pair| digest.add(pair)),
+            Some(ValueType::List) => {
                 elements.iter().for_each(|element| digest.add([&digest.count.to_le_bytes(), &element[..]]))
             }
-            "set" => elements.iter().for_each(|member| digest.add([member])),
-            "zset" => {
+            Some(ValueType::Set) => elements.iter().for_each(|member| digest.add([member])),
+            Some(ValueType::SortedSet) => {
                 for pair in elements.chunks_exact(2) {
                     // Servers print the same score in different ways. Adding 0 turns -0 into 0.
                     let score = str::from_utf8(&pair[1]).ok().and_then(|text| text.parse::<f64>().ok());
                     digest.add([&pair[0][..], &(score.unwrap_or(f64::NAN) + 0.0).to_le_bytes()]);
                 }
             }
-            _ => elements.chunks(2).for_each(|pair| digest.add(pair)),
+            Some(ValueType::String | ValueType::Stream | ValueType::Json) | None => {
+                unreachable!("{:?} isn't read as elements", self.kind)
+            }
         }
+    }
+
+    /// Returns the value's type in Pontoon, or `None` if the key is missing or its type is foreign.
+    fn value_type(&self) -> Option<ValueType> {
+        self.kind.as_ref()?.value_type()
     }
 
     /// Whether the key or a field is so close to its expiry time that the two servers may disagree.
@@ -168,29 +172,17 @@ impl Summary {
 
     /// Describes the first difference between this summary of the source and Pontoon's.
     pub(crate) fn difference(&self, own: &Summary) -> Option<String> {
+        if let Some(difference) = self.type_difference(own) {
+            return Some(difference);
+        }
         let text = |expiry: Option<i64>| expiry.map_or("none".to_string(), |ms| ms.to_string());
         Some(match (&self.failure, &own.failure) {
-            _ if self.kind != own.kind && own.kind.is_empty() => {
-                format!("the {} is missing in Pontoon", self.kind)
-            }
-            _ if self.kind != own.kind && self.kind.is_empty() => {
-                format!("the {} is only in Pontoon", own.kind)
-            }
-            _ if self.kind != own.kind => both("the type", &self.kind, &own.kind),
             (Some(reason), _) => format!("the source can't read it: {reason}"),
             (_, Some(reason)) => format!("Pontoon can't read it: {reason}"),
             _ if !self.has_expiry_of(own) => both("the expiry time", text(self.expiry), text(own.expiry)),
-            _ if self.kind == json::TYPE_NAME && self.elements != own.elements => {
-                "the documents differ".to_string()
-            }
-            _ if self.kind == "string" && self.elements != own.elements => match self.bytes == own.bytes {
-                true => "the values differ".to_string(),
-                false => format!("the values differ: {}", both("the length", self.bytes, own.bytes)),
-            },
             _ => {
                 return self
-                    .elements
-                    .difference(own.elements, "elements")
+                    .element_difference(own)
                     .or_else(|| self.field_expiries.difference(own.field_expiries, "field expiry times"))
                     .or_else(|| known("the last id", self.last_id, own.last_id))
                     .or_else(|| known("the greatest deleted id", self.max_deleted_id, own.max_deleted_id))
@@ -209,6 +201,34 @@ impl Summary {
                     .or_else(|| self.pending.difference(own.pending, "pending entries"));
             }
         })
+    }
+
+    fn type_difference(&self, own: &Summary) -> Option<String> {
+        match (&self.kind, &own.kind) {
+            (None, None) => None,
+            (Some(source), None) => Some(format!("the {} is missing in Pontoon", source.name())),
+            (None, Some(own)) => Some(format!("the {} is only in Pontoon", own.name())),
+            (Some(source), Some(own)) => {
+                (source.name() != own.name()).then(|| both("the type", source.name(), own.name()))
+            }
+        }
+    }
+
+    /// Describes a difference in the contents of two values of the same type.
+    fn element_difference(&self, own: &Summary) -> Option<String> {
+        if self.elements == own.elements {
+            return None;
+        }
+        match self.value_type()? {
+            ValueType::String if self.bytes == own.bytes => Some("the values differ".to_string()),
+            ValueType::String => {
+                Some(format!("the values differ: {}", both("the length", self.bytes, own.bytes)))
+            }
+            ValueType::Json => Some("the documents differ".to_string()),
+            ValueType::Hash | ValueType::List | ValueType::Set | ValueType::SortedSet | ValueType::Stream => {
+                self.elements.difference(own.elements, "elements")
+            }
+        }
     }
 
     /// Describes a benign difference, which even a Redis replica of the source could have.

@@ -20,7 +20,7 @@ use pontoon_cli_support::terminal::{
     progress::{Progress, Unit},
 };
 use pontoon_kv::{
-    Database, LimitExceeded, Limits,
+    Database, LimitExceeded, Limits, ValueType,
     rdb::{self, CRC64, Input, ModuleData, Record, Version},
 };
 use pontoon_resp::cluster::Pins;
@@ -308,7 +308,7 @@ impl Checker<'_> {
             self.warn("the collection is empty and is skipped as in Redis");
             return Ok(());
         }
-        *self.checked.keys.entry(measure.type_name).or_default() += 1;
+        *self.checked.keys.entry(measure.value_type.map_or("other", type_label)).or_default() += 1;
         if measure.is_miscounted {
             self.warn("the stream's length is wrong in the file, and will be recalculated");
         }
@@ -467,6 +467,20 @@ impl fmt::Display for Place {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}, offset {}, database {}", self.path.display(), self.offset, self.database)?;
         self.key.as_ref().map_or(Ok(()), |key| write!(f, ", key {}", quoted(key)))
+    }
+}
+
+/// Returns the name under which the report counts keys of this type.
+fn type_label(value_type: ValueType) -> &'static str {
+    match value_type {
+        // Few users would recognize the name of a module's type.
+        ValueType::Json => "JSON",
+        ValueType::String
+        | ValueType::Hash
+        | ValueType::List
+        | ValueType::Set
+        | ValueType::SortedSet
+        | ValueType::Stream => value_type.name(),
     }
 }
 

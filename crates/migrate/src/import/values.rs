@@ -8,7 +8,7 @@ use std::mem;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Encoding, Limits,
+    Encoding, Limits, ValueType,
     json::{self, Node},
     rdb::{self, Input, Malformed, Part, StreamPart, Version},
 };
@@ -48,8 +48,8 @@ pub(crate) struct Key {
 /// The size of a value, or of its parts so far.
 #[derive(Debug, Default)]
 pub(crate) struct Measure {
-    /// Redis's name of the type. Empty if there was no part.
-    pub(crate) type_name: &'static str,
+    /// The type, or `None` if it's foreign or there was no part.
+    pub(crate) value_type: Option<ValueType>,
     /// About the number of elements.
     pub(crate) weight: u64,
     pub(crate) bytes: u64,
@@ -92,23 +92,25 @@ impl Measure {
             _ => {}
         }
         let weight;
-        (self.type_name, weight) = describe(part);
+        (self.value_type, weight) = describe(part);
         self.weight += weight;
     }
 }
 
-/// Returns the type that a part belongs to, and its weight.
-fn describe(part: &Part) -> (&'static str, u64) {
+/// Returns the type that a part belongs to, unless it's foreign, and the part's weight.
+fn describe(part: &Part) -> (Option<ValueType>, u64) {
     match part {
-        Part::String(_) => ("string", 1),
-        Part::Element(_) => ("list", 1),
-        Part::Member(_) => ("set", 1),
-        Part::Field(..) => ("hash", 1),
-        Part::Scored(..) => ("zset", 2),
-        Part::Stream(StreamPart::Entry { fields, .. }) => ("stream", 2 + fields.len() as u64 / 4),
-        Part::Stream(_) => ("stream", 8),
-        Part::Json(text) => ("JSON", json_weight(text)),
-        Part::Foreign(_) => ("other", 1),
+        Part::String(_) => (Some(ValueType::String), 1),
+        Part::Element(_) => (Some(ValueType::List), 1),
+        Part::Member(_) => (Some(ValueType::Set), 1),
+        Part::Field(..) => (Some(ValueType::Hash), 1),
+        Part::Scored(..) => (Some(ValueType::SortedSet), 2),
+        Part::Stream(StreamPart::Entry { fields, .. }) => {
+            (Some(ValueType::Stream), 2 + fields.len() as u64 / 4)
+        }
+        Part::Stream(_) => (Some(ValueType::Stream), 8),
+        Part::Json(text) => (Some(ValueType::Json), json_weight(text)),
+        Part::Foreign(_) => (None, 1),
     }
 }
 

@@ -7,8 +7,8 @@ use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
 use super::output::Output;
 use crate::{
-    Call, Command, Database, Failure, ReadContext, Reader, Reply, StoreError, commands::keys::type_name,
-    data::record::Head, exec::call::Budget, redis::slot::ScanPosition,
+    Call, Command, Database, Failure, ReadContext, Reader, Reply, StoreError, ValueType, data::record::Head,
+    exec::call::Budget, redis::slot::ScanPosition,
 };
 
 static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
@@ -53,8 +53,8 @@ pub trait Sink {
     /// Writes the next bytes of the file. Return `false` to abort with [`Error::Sink`].
     fn write(&mut self, bytes: &[u8]) -> bool;
 
-    /// Called after each key, with its `TYPE` and any features that were dropped.
-    fn on_key(&mut self, database: Database, key: &[u8], type_name: &str, losses: &[Loss]);
+    /// Called after each key, with its type and any features that were dropped.
+    fn on_key(&mut self, database: Database, key: &[u8], value_type: ValueType, losses: &[Loss]);
 }
 
 /// Reason why an export is incomplete.
@@ -146,7 +146,7 @@ fn put_database(call: &mut Call, out: &mut Output, database: Database) -> Result
                 failure => failure.into(),
             })?;
             let losses = std::mem::take(&mut out.losses);
-            out.sink().on_key(database, &key, type_name(&head.value), &losses);
+            out.sink().on_key(database, &key, head.value.value_type(), &losses);
         }
         let Some(from) = next else { return Ok(()) };
         (batch, next) = next_batch(call, database, from)?;
@@ -196,7 +196,7 @@ impl Sink for Checksummed<'_> {
         self.sink.write(bytes)
     }
 
-    fn on_key(&mut self, database: Database, key: &[u8], type_name: &str, losses: &[Loss]) {
-        self.sink.on_key(database, key, type_name, losses);
+    fn on_key(&mut self, database: Database, key: &[u8], value_type: ValueType, losses: &[Loss]) {
+        self.sink.on_key(database, key, value_type, losses);
     }
 }

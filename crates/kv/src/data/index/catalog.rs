@@ -8,7 +8,6 @@ use super::{Definition, IndexId, IndexState, decode, document_bytes, name_key};
 use crate::{
     Database, Encoding, Reader, StoreError,
     data::{
-        collection::Kind,
         overlay::Overlay,
         record::{Head, Value},
     },
@@ -196,7 +195,7 @@ impl Overlay<'_> {
         new: Option<&Head>,
     ) {
         let may_be_document = |head: &Head| match &head.value {
-            Value::Collection(collection) => matches!(collection.kind, Kind::Hash | Kind::Json),
+            Value::Collection(collection) => collection.kind.value_type().is_indexable(),
             Value::String(_) => head.is_corrupt,
         };
         if self.indexes.initials & initial_bits(key) != 0

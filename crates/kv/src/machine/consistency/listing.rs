@@ -101,7 +101,9 @@ pub fn describe(state: &dyn Reader, store_key: &Bytes) -> Result<Option<(String,
             string(&state.get(&chunk_key(long.id, 0))?.unwrap_or_default(), long.len)
         }
         Value::String(Stored::Sparse(_)) => "bitmap".to_string(),
-        Value::Collection(collection) => format!("{} ({} bytes)", collection.kind.name(), collection.bytes()),
+        Value::Collection(collection) => {
+            format!("{} ({} bytes)", collection.kind.value_type().name(), collection.bytes())
+        }
     };
     let expiry = head.expiry.map(|time| format!(", expires at {}", time.0)).unwrap_or_default();
     let (database, key) = (database_of(store_key), user_key(store_key, &tail));

@@ -3,7 +3,10 @@
 //! Each one is imported into an in-memory state machine, so the check follows the real rules.
 
 use bytes::Bytes;
-use pontoon_kv::registry::{self, Categories, Spec, TAKES_DUMP};
+use pontoon_kv::{
+    ValueType,
+    registry::{self, Categories, Spec, TAKES_DUMP},
+};
 
 use super::Checker;
 use crate::{
@@ -29,7 +32,7 @@ impl Checker<'_> {
         key: &Key,
         measure: &Measure,
     ) -> Result<(), Fault> {
-        if matches!(measure.type_name, "hash" | "JSON")
+        if measure.value_type.is_some_and(ValueType::is_indexable)
             && self.should_try(key.database, &key.name, measure.bytes)
         {
             let mut operations = Vec::new();

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database, LimitExceeded, Limits,
+    Command, Database, LimitExceeded, Limits, ValueType,
     rdb::{Part, StreamPart},
 };
 
@@ -50,7 +50,8 @@ impl Inspection {
     /// Whether the value is a string above the highest possible limit, which is imported as a
     /// bitmap.
     pub(crate) fn is_bitmap(&self) -> bool {
-        self.measure.type_name == "string" && self.measure.longest > Limits::LARGEST.value_bytes_max.into()
+        self.measure.value_type == Some(ValueType::String)
+            && self.measure.longest > Limits::LARGEST.value_bytes_max.into()
     }
 
     /// Returns the reason why the cluster would refuse the value.

@@ -2,13 +2,7 @@
 
 use bytes::Bytes;
 use hyper::StatusCode;
-use pontoon_kv::{
-    Command, Database,
-    acl::User,
-    glob::matches,
-    json::{Node, TYPE_NAME as DOCUMENT},
-    registry,
-};
+use pontoon_kv::{Command, Database, ValueType, acl::User, glob::matches, json::Node, registry};
 use pontoon_replica::Answer;
 use pontoon_resp::Reply;
 use serde::Deserialize;
@@ -94,7 +88,7 @@ impl<'a> Browser<'a> {
         keys.sort();
         let types = self.read_each(keys.iter().map(|key| ("type", key))).await?;
         let lifetimes = self.read_each(keys.iter().map(|key| ("pttl", key))).await?;
-        let sizes = self.read_each(types.iter().map(size_command).zip(&keys)).await?;
+        let sizes = self.read_each(types.iter().map(parse_type).map(size_command).zip(&keys)).await?;
         let row = |(at, key): (usize, &Bytes)| {
             json!({
                 "key": to_json(Reply::Bytes(key.clone())),
@@ -114,44 +108,26 @@ impl<'a> Browser<'a> {
             return Err(Refusal::forbidden("You don't have permission to read this key."));
         }
         let kind = to_json(self.on_key("type", &[]).await?);
-        let [ttl_ms, size] = ["pttl", size_command(&kind)].map(|name| (name, &self.key));
+        let value_type = parse_type(&kind);
+        let [ttl_ms, size] = ["pttl", size_command(value_type)].map(|name| (name, &self.key));
         let figures = self.read_each([ttl_ms, size].into_iter()).await?;
-        let Page { rows, next } = match kind.as_str().unwrap_or_default() {
-            "string" => self.string().await?,
-            kind => self.longest_page(kind).await?,
-        };
+        let Page { rows, next } = self.page(value_type.ok_or_else(no_key)?).await?;
         let rows: Json = rows.into_iter().map(to_json).collect();
-        let groups = if kind == "stream" { self.groups().await } else { None };
+        let groups = if value_type == Some(ValueType::Stream) { self.groups().await } else { None };
         Ok(
             json!({ "type": kind, "ttl_ms": figures[0], "size": figures[1], "rows": rows, "next": next, "groups": groups }),
         )
     }
 
-    /// Reads as many elements as fit on a page. Their sizes are unknown and 100 of them could take
-    /// gigabytes, so this starts with one element and grows tenfold per attempt.
-    async fn longest_page(&self, kind: &str) -> Result<Page, Refusal> {
-        let mut page = self.page(kind, 1).await?;
-        for len in [PAGE_LEN / 10, PAGE_LEN] {
-            if page.next.is_none() || 10 * page.bytes() > PAGE_BYTES_MAX {
-                break;
-            }
-            match self.page(kind, len).await {
-                Ok(longer) if longer.bytes() <= PAGE_BYTES_MAX => page = longer,
-                _ => break,
-            }
-        }
-        Ok(page)
-    }
-
-    async fn page(&self, kind: &str, len: usize) -> Result<Page, Refusal> {
-        match kind {
-            "list" => self.range("lrange", &[], len).await,
-            "zset" => self.range("zrange", &["WITHSCORES"], len).await,
-            "hash" => self.scan("hscan", 2, len).await,
-            "set" => self.scan("sscan", 1, len).await,
-            "stream" => self.stream(len).await,
-            DOCUMENT => self.document(len).await,
-            _ => Err(no_key()),
+    async fn page(&self, value_type: ValueType) -> Result<Page, Refusal> {
+        match value_type {
+            ValueType::String => self.string().await,
+            ValueType::Hash => longest_page(|len| self.scan("hscan", 2, len)).await,
+            ValueType::List => longest_page(|len| self.range("lrange", &[], len)).await,
+            ValueType::Set => longest_page(|len| self.scan("sscan", 1, len)).await,
+            ValueType::SortedSet => longest_page(|len| self.range("zrange", &["WITHSCORES"], len)).await,
+            ValueType::Stream => longest_page(|len| self.stream(len)).await,
+            ValueType::Json => longest_page(|len| self.document(len)).await,
         }
     }
 
@@ -301,16 +277,42 @@ pub(super) async fn last_import(core: &CoreHandle, user: &User) -> Option<Json> 
     (!fields.is_empty()).then(|| object(fields))
 }
 
+/// Reads as many elements as fit on a page, by calling `read` with a number of elements. Their
+/// sizes are unknown and 100 of them could take gigabytes, so this starts with one element and
+/// grows tenfold per attempt.
+async fn longest_page<F>(read: impl Fn(usize) -> F) -> Result<Page, Refusal>
+where
+    F: Future<Output = Result<Page, Refusal>>,
+{
+    let mut page = read(1).await?;
+    for len in [PAGE_LEN / 10, PAGE_LEN] {
+        if page.next.is_none() || 10 * page.bytes() > PAGE_BYTES_MAX {
+            break;
+        }
+        match read(len).await {
+            Ok(longer) if longer.bytes() <= PAGE_BYTES_MAX => page = longer,
+            _ => break,
+        }
+    }
+    Ok(page)
+}
+
+/// Parses the result of `TYPE`. Returns `None` if the key is missing, or if the user may not see
+/// its type.
+fn parse_type(result: &Json) -> Option<ValueType> {
+    ValueType::from_name(result.as_str()?)
+}
+
 /// The command that returns the length of a value of this type.
-fn size_command(kind: &Json) -> &'static str {
-    match kind.as_str().unwrap_or_default() {
-        "hash" => "hlen",
-        "list" => "llen",
-        "set" => "scard",
-        "zset" => "zcard",
-        "stream" => "xlen",
-        DOCUMENT => "memory usage",
-        _ => "strlen",
+fn size_command(value_type: Option<ValueType>) -> &'static str {
+    match value_type {
+        Some(ValueType::String) | None => "strlen",
+        Some(ValueType::Hash) => "hlen",
+        Some(ValueType::List) => "llen",
+        Some(ValueType::Set) => "scard",
+        Some(ValueType::SortedSet) => "zcard",
+        Some(ValueType::Stream) => "xlen",
+        Some(ValueType::Json) => "memory usage",
     }
 }
 
@@ -389,5 +391,25 @@ fn to_json(value: Reply) -> Json {
             elements.into_iter().take(2 * PAGE_LEN).map(to_json).chain(end.into_iter().flatten()).collect()
         }
         _ => Json::Null,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_script_can_display_every_value_type() {
+        let script = include_str!("assets/keys.js");
+        let table = script.lines().skip_while(|line| *line != "const TYPES = {").skip(1);
+        let rows = table.take_while(|line| *line != "};");
+        let names = rows.filter_map(|row| Some(row.split_once(':')?.0.trim_matches([' ', '"'])));
+        assert_eq!(
+            BTreeSet::from_iter(names),
+            BTreeSet::from(ValueType::ALL.map(ValueType::name)),
+            "TYPES in keys.js needs one line per value type"
+        );
     }
 }

@@ -9,7 +9,7 @@ const EMPTY_PAGES_MAX = 10;
 /** The server sends no more groups of a stream. */
 const GROUPS_MAX = 20;
 
-/** For each type: the unit of its size, and the columns of its rows. */
+/** For each type: the unit of its size, and the columns of its rows. A test in keys.rs checks that no type is missing. */
 const TYPES = {
   string: {},
   hash: { unit: ["field"], columns: [["Field", "data"], ["Value", "data.rest"]] },
