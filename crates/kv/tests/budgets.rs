@@ -158,6 +158,7 @@ fn compiling_a_library_is_slow_work_only_once_per_entry() {
             entry
         });
         // A new thread has a cold cache. It also applies both entries in one batch.
+        #[expect(clippy::disallowed_methods, reason = "the script cache is per thread")]
         let cold = std::thread::spawn(move || {
             let mut machine = open(store);
             machine.apply(&entries).unwrap();
@@ -216,6 +217,7 @@ fn random_calls_cost_the_same_with_a_warm_or_cold_cache() {
             let entries = [group.entry(&Vec::from_iter(calls))];
             let store = group.machine.store().clone();
             let warm = (group.machine.apply(&entries).unwrap(), group.machine.slow_steps());
+            #[expect(clippy::disallowed_methods, reason = "the script cache is per thread")]
             let cold = std::thread::spawn(move || {
                 let mut machine = open(store);
                 (machine.apply(&entries).unwrap(), machine.slow_steps())

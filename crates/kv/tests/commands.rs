@@ -1,5 +1,7 @@
 //! Properties of commands that a transcript can't show: limits, long keys, and their execution.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use pontoon_kv::{
     Command, CommandError, Entry, Index, LimitExceeded, Limits, Outcome, ReadContext, Reader, Reply,
@@ -267,10 +269,8 @@ fn a_scan_skips_a_bounded_number_of_dead_keys() {
 /// A cursor is a scan position, so it can't point between two keys that share one.
 #[test]
 fn scan_returns_keys_that_share_a_position_together() {
-    use std::collections::HashMap;
-
     // Keys with the same tag differ in 32 bits of their hash.
-    let mut keys = HashMap::new();
+    let mut keys = BTreeMap::new();
     let shared = (0..).find_map(|number: u32| {
         let key = format!("{{tag}}{number}");
         let position = xxhash_rust::xxh3::xxh3_64(key.as_bytes()) as u32;

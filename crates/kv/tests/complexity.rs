@@ -53,6 +53,7 @@ struct Cost {
 
 #[test]
 #[expect(clippy::print_stdout, reason = "a contributor wants to see the costs")]
+#[expect(clippy::disallowed_methods, reason = "a variable selects the cases")]
 fn small_requests_stay_cheap_on_large_values() {
     let (only, mut failures) = (env::var("COMPLEXITY").unwrap_or_default(), Vec::new());
     for (name, lines) in files().into_iter().filter(|(name, _)| name.starts_with(&only)) {
@@ -103,6 +104,7 @@ fn every_command_has_a_complexity_case() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "reads the manual")]
 fn the_manual_lists_exactly_the_exceptions() {
     let manual =
         fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/limits.md")).unwrap();
@@ -116,6 +118,7 @@ fn the_manual_lists_exactly_the_exceptions() {
 }
 
 /// The name and the lines of each file.
+#[expect(clippy::disallowed_methods, reason = "the cases are in files")]
 fn files() -> Vec<(String, Vec<(Role, String)>)> {
     let parse = |line: &str| match line.split_once(' ') {
         Some(("setup", rest)) => (Role::Setup, rest.to_owned()),

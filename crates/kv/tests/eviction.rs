@@ -360,6 +360,7 @@ fn lru_hits(trace: &[u64], keys_max: usize) -> usize {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the workload needn't be identical on all platforms")]
 fn the_hit_ratio_is_close_to_that_of_exact_lru() {
     let (mut random, mut total, mut bounds) = (Rng::new(1), 0, Vec::new());
     for rank in 1..=5_000 {

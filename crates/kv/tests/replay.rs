@@ -6,6 +6,8 @@
 //!
 //! Keep this module compatible with earlier releases, because only they can add to their logs.
 
+#![expect(clippy::disallowed_methods, reason = "reads the logs, and records them if a variable is set")]
+
 pub(crate) mod log;
 
 use std::{

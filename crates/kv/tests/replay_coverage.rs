@@ -91,6 +91,7 @@ fn a_recorded_log_calls_every_lua_function() {
     }
 }
 
+#[expect(clippy::disallowed_methods, reason = "reads the recorded logs")]
 fn logs() -> impl Iterator<Item = (FeatureLevel, String)> {
     let read = |level| files(level).iter().map(|path| fs::read_to_string(path).unwrap()).collect::<String>();
     known_levels().map(move |level| (level, read(level))).filter(|(_, log)| !log.is_empty())

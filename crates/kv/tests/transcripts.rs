@@ -13,6 +13,7 @@ use pontoon_kv::{Command, Database, Reader, Reply, numbers::format_double, read_
 use crate::common::*;
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "reads the transcripts, and updates them on request")]
 fn commands_reply_as_in_the_transcripts() {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/transcripts");
     let update = std::env::var_os("PONTOON_UPDATE").is_some();

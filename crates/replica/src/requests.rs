@@ -14,6 +14,7 @@ mod forwarded;
 mod payloads;
 mod retry_timeout;
 mod server_session;
+#[expect(clippy::disallowed_types, reason = "`DefaultHasher`'s hashes never leave this process")]
 mod step_limits;
 mod waiter;
 

@@ -303,6 +303,7 @@ fn unindexed_documents_count_toward_the_memory_of_a_query() {
 }
 
 #[test]
+#[expect(clippy::disallowed_types, reason = "only a new thread can have a small stack")]
 fn the_deepest_tree_runs_in_half_a_thread_stack() {
     let query = format!("`{}x{}` DIALECT 2", "(y|x ".repeat(64), ")".repeat(64));
     let run = move || {

@@ -64,6 +64,7 @@ fn text_is_ranked_by_bm25() {
 }
 
 /// Okapi BM25, computed from the documents' words, without fields, lists or stemmers.
+#[expect(clippy::disallowed_methods, reason = "scores are compared with a tolerance")]
 fn textbook_score(all: &[Vec<&str>], document: &[&str], stem: &str) -> f64 {
     let occurrences = |words: &[&str]| words.iter().filter(|word| word.starts_with(stem)).count() as f64;
     let containing = all.iter().filter(|words| occurrences(words) > 0.0).count() as f64;

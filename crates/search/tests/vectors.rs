@@ -14,6 +14,7 @@ fn new_index(component: &str, dimensions: usize, metric: &str) -> MemoryIndex {
 }
 
 /// Encodes a vector as a word, with characters that can't be mistaken for separators.
+#[expect(clippy::disallowed_methods, reason = "any nearby number will do")]
 fn encode(component: &str, numbers: &[f64]) -> String {
     let bytes = numbers.iter().flat_map(|&number| match component {
         "FLOAT32" => (number as f32).to_le_bytes().to_vec(),
@@ -68,6 +69,7 @@ fn sketches_never_change_neighbors_or_their_order() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "any scale will do")]
 fn a_cosine_does_not_depend_on_the_lengths() {
     for (component, extreme) in [("FLOAT32", 120), ("BFLOAT16", 120), ("FLOAT64", 1000)] {
         let scales = (-8..=8).map(|eighths| 2_f64.powi(extreme * eighths / 8));

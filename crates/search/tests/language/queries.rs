@@ -165,6 +165,7 @@ fn a_bad_query_is_refused_with_its_reason() {
 }
 
 #[test]
+#[expect(clippy::disallowed_types, reason = "only a new thread can have a small stack")]
 fn the_deepest_query_fits_in_a_small_stack() {
     let check = || {
         let nested =
