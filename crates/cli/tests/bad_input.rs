@@ -279,13 +279,10 @@ fn the_defaults_in_the_help_match_the_server() {
         ("--connections-max", defaults.connections_max.to_string()),
         ("--request-timeout", format!("{}s", defaults.request_timeout.as_secs())),
         ("--snapshot-log-bytes", size(defaults.snapshot_log_bytes.unwrap())),
-        ("--tick-ms", defaults.tick.as_millis().to_string()),
-        ("--heartbeat-ticks", defaults.heartbeat_ticks.to_string()),
         ("--election-ticks", defaults.election_ticks.to_string()),
         ("--key-bytes-max", size(limits.key_bytes_max.into())),
         ("--value-bytes-max", size(limits.value_bytes_max.into())),
         ("--sessions-max", limits.sessions_max.to_string()),
-        ("--session-window", limits.session_window.to_string()),
         ("--session-ttl", format!("{}m", limits.session_ttl_ms / 60_000)),
     ] {
         let text =
@@ -293,6 +290,7 @@ fn the_defaults_in_the_help_match_the_server() {
         let documented = text.split("[default: ").nth(1).and_then(|text| text.split(']').next());
         assert_eq!(documented, Some(default.as_str()), "{setting}");
     }
+    assert_contains(&help, &[&format!("ticks of {} ms", defaults.tick.as_millis())]);
 }
 
 /// Returns a free port. The preceding port is also free, for the proxy that `pontoon up` starts.

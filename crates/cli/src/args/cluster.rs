@@ -60,7 +60,7 @@ Examples:
   pontoon config db1-bytes-max 1GiB
 
 A new value takes effect on all servers at once and survives restarts. `pontoon serve --help` \
-describes each setting. The list omits per-database settings that have their default value.")]
+describes the settings. The list omits per-database settings that have their default value.")]
 pub struct ConfigArgs {
     /// The setting's name
     #[arg(value_name = "NAME")]

@@ -9,6 +9,9 @@ use super::variable;
 
 const HEADING: &str = "Initial cluster settings (change them later with `pontoon config`)";
 
+/// Settings that the help omits, because operators have no reason to change them.
+const HIDDEN: [&str; 2] = ["session-window", "chunks-freed-max"];
+
 /// The cluster settings given by one source. Every value is within its setting's range.
 #[derive(Debug, Clone, PartialEq)]
 pub struct GivenLimits([Option<u64>; Setting::ALL.len()]);
@@ -83,7 +86,7 @@ fn flag(setting: Setting) -> Arg {
     let database = setting.database().map(|database| database.number());
     let others = database.map_or("", |_| " Replace the 1 with any database number from 0 to 15.");
     Arg::new(setting.name())
-        .hide(database.is_some_and(|number| number != 1))
+        .hide(HIDDEN.contains(&setting.name()) || database.is_some_and(|number| number != 1))
         .long(setting.name())
         .env(variable(setting.name()))
         .value_name(match setting.unit() {

@@ -189,13 +189,8 @@ settings! {
         /// 1.5GiB.
         memory_bytes: Option<ByteSize> { value_name = "SIZE" }
             = "up to a quarter of the machine's or container's memory";
-        /// Length of a Raft tick, in milliseconds. Heartbeats and election timeouts are measured in
-        /// ticks.
-        tick_ms: Option<u64> { value_name = "MS" } = DEFAULTS.tick.as_millis();
-        /// Leader heartbeat interval, in ticks.
-        heartbeat_ticks: Option<u64> { value_name = "TICKS" } = DEFAULTS.heartbeat_ticks;
-        /// Minimum election timeout, in ticks. The actual timeout is randomized, up to twice this
-        /// value.
+        /// Minimum election timeout, in ticks of 25 ms. The actual timeout is randomized, up to
+        /// twice this value.
         election_ticks: Option<u64> { value_name = "TICKS" } = DEFAULTS.election_ticks;
         /// Stop the server if a disk makes no progress for this long.
         disk_timeout: Option<HumanDuration> { value_name = "TIME" } = HumanDuration(DEFAULTS.disk_timeout);
@@ -205,6 +200,11 @@ settings! {
         /// clients to other servers.
         drain_time: Option<HumanDuration> { value_name = "TIME" } = HumanDuration(DEFAULTS.drain_time);
 
+        /// For tests: the length of a Raft tick, in milliseconds. Heartbeats and election timeouts
+        /// are measured in ticks.
+        tick_ms: Option<u64> { value_name = "MS", hide = true } = DEFAULTS.tick.as_millis();
+        /// For tests: the leader's heartbeat interval, in ticks.
+        heartbeat_ticks: Option<u64> { value_name = "TICKS", hide = true } = DEFAULTS.heartbeat_ticks;
         /// For experiments: override the state store's share of memory.
         store_bytes: Option<ByteSize> { value_name = "SIZE", hide = true };
         /// For temporary clusters: refuse writes when free disk space drops below this. With less

@@ -29,7 +29,7 @@ The commands that connect to a running cluster share these options.
 
 const SETTINGS_INTRODUCTION: &str = r#"# Settings reference
 
-This page lists every setting of `pontoon serve`. You can give a setting as a flag, as an environment variable, or in a TOML file:
+This page lists the settings of `pontoon serve`. You can give a setting as a flag, as an environment variable, or in a TOML file:
 
 ```sh
 pontoon serve --data /var/lib/pontoon
