@@ -89,10 +89,10 @@ fn cluster_with_keys(request_timeout: &str) -> Cluster {
 fn a_pipeline_of_long_reads_does_not_delay_other_clients() {
     let cluster = cluster_with_keys("10m");
     let proxy = Proxy::start(&cluster, &[]);
-    let mut one_per_lane = [cluster.connect(1), cluster.connect(1)];
+    let mut one_per_thread = [cluster.connect(1), cluster.connect(1)];
     let others = [cluster.connect(1), proxy.connect()];
     let slow = "EVAL_RO \"for i = 1, 50 do redis.call('KEYS', 'none*') end\" 0\r\n";
-    for busy in &mut one_per_lane {
+    for busy in &mut one_per_thread {
         busy.send((slow.repeat(500) + ENDLESS_READ).as_bytes()).unwrap();
         assert_eq!(busy.receive(), Some(Reply::Nil));
     }

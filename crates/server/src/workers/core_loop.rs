@@ -71,7 +71,7 @@ pub(crate) struct DiskThreads {
     pub(crate) log: UnboundedSender<(GroupId, Persist)>,
     pub(crate) log_reader: Sender<LogReadJob>,
     pub(crate) apply: UnboundedSender<ApplyJob>,
-    /// Indexed by [`Turn::lane`].
+    /// Indexed by [`Turn::thread`].
     pub(crate) long_reads: [UnboundedSender<(Turn, ReadBatch)>; 2],
     pub(crate) reads: UnboundedSender<ReadJob>,
     pub(crate) state: StateHandle,
@@ -345,7 +345,7 @@ impl Core {
 
     fn begin_turns(&mut self) {
         while let Some((turn, reads)) = self.read_scheduler.begin_turn(Instant::now()) {
-            let _ = self.disk_threads.long_reads[turn.lane as usize].send((turn, reads));
+            let _ = self.disk_threads.long_reads[turn.thread as usize].send((turn, reads));
         }
     }
 

@@ -24,24 +24,24 @@ pub(crate) enum Job {
 
 /// A thread that performs its outputs in order.
 #[derive(PartialEq)]
-enum Lane {
+enum Thread {
     Log,
     Apply,
 }
 
-fn lane(output: &Output) -> Option<Lane> {
+fn thread_of(output: &Output) -> Option<Thread> {
     match output {
-        Output::Persist(_) => Some(Lane::Log),
-        Output::Apply(_) | Output::InstallSnapshot(_) => Some(Lane::Apply),
+        Output::Persist(_) => Some(Thread::Log),
+        Output::Apply(_) | Output::InstallSnapshot(_) => Some(Thread::Apply),
         _ => None,
     }
 }
 
-/// Shuffles outputs, but keeps the order within each lane.
+/// Shuffles outputs, but keeps the order of each thread's outputs.
 fn shuffled(outputs: Vec<Output>, rng: &mut Rng) -> Vec<Output> {
     let mut shuffled: Vec<Output> = Vec::with_capacity(outputs.len());
     for output in outputs {
-        let is_before = |other: &Output| lane(other).is_some() && lane(other) == lane(&output);
+        let is_before = |other: &Output| thread_of(other).is_some() && thread_of(other) == thread_of(&output);
         let first = shuffled.iter().rposition(is_before).map_or(0, |before| before + 1);
         shuffled.insert(rng.within((first as u64, shuffled.len() as u64)) as usize, output);
     }

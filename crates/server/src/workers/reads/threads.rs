@@ -18,7 +18,7 @@ use crate::{
     core::{
         CoreHandle, Event,
         memory::Pacer,
-        turns::{EXPRESS_DIVISOR, Lane, Turn},
+        turns::{EXPRESS_DIVISOR, ReadThread, Turn},
     },
     settings::Settings,
     workers::{Prefetcher, Worker},
@@ -52,7 +52,7 @@ pub(crate) struct ReadWorker {
     core: CoreHandle,
 }
 
-/// Executes the long reads of a [`Lane`], one [`Turn`] at a time.
+/// Executes the long reads of a [`ReadThread`], one [`Turn`] at a time.
 pub(crate) struct LongReadWorker(pub(crate) ReadWorker);
 
 impl ReadWorker {
@@ -116,9 +116,9 @@ impl LongReadWorker {
         let (started, context) = (Instant::now(), core.read_context());
         let view = state.view();
         let context = state.disk().run(|| context.on_view(&view))?;
-        let (time_max, replies) = match turn.lane {
-            Lane::Main => (Duration::MAX, *replies),
-            Lane::Express => (*request_timeout / EXPRESS_DIVISOR, replies.reduced(EXPRESS_DIVISOR)),
+        let (time_max, replies) = match turn.thread {
+            ReadThread::Long => (Duration::MAX, *replies),
+            ReadThread::Express => (*request_timeout / EXPRESS_DIVISOR, replies.reduced(EXPRESS_DIVISOR)),
         };
         let bounds = ReadBounds { time_max, interrupt: Some(&turn.interrupt), ..UNBOUNDED };
         let (mut reads, mut left) = (reads.into_iter(), Vec::new());
@@ -140,7 +140,7 @@ impl LongReadWorker {
                 break;
             }
         }
-        turn.account.needs_main_lane = !left.is_empty();
+        turn.account.needs_long_thread = !left.is_empty();
         left.extend(reads);
         core.blocking_submit(Event::TurnEnded(turn, left));
         Ok(())

@@ -90,7 +90,7 @@ function servers(members) {
     const sample = member.is_up ? member.sample : null;
     const disk = diskPercent(sample);
     return [
-      serverName(member), role(member), lane(member), lag_ms === null ? "–" : lag_ms ? micros(lag_ms * 1000).replace(".0 ms", " ms") : "none",
+      serverName(member), role(member), lagBar(member), lag_ms === null ? "–" : lag_ms ? micros(lag_ms * 1000).replace(".0 ms", " ms") : "none",
       sample && fsync_us ? micros(fsync_us) : "–", disk === null ? "–" : `${disk}%`,
       sample ? count(sample.clients) : "–", sample ? span(sample.uptime_s) : "–",
     ];
@@ -105,10 +105,10 @@ export function snapshots(members) {
     `Server ${member.id} is receiving a snapshot: ${bytes(member.snapshot_bytes)} so far.${stored ? ` The leader's data takes ${bytes(stored)} on its disk.` : ""}`));
 }
 
-/** The log as a lane from the past to now. The server's float is as far as its copy of the log. */
-function lane({ lag_ms, is_leader }) {
+/** Draws the log as a bar from the past to now, with a marker where the server's copy ends. */
+function lagBar({ lag_ms, is_leader }) {
   const x = `${100 * (1 - Math.min(1, Math.log10(Math.max(lag_ms, 1)) / LAG_DECADES))}%`;
-  return h("svg.lane", { "aria-hidden": "true" },
+  return h("svg.lag-bar", { "aria-hidden": "true" },
     h("line.missing", { x2: "100%", y1: 8, y2: 8 }),
     [25, 50, 75].map(percent => h("line.grid", { x1: `${percent}%`, x2: `${percent}%`, y1: 2, y2: 14 })),
     lag_ms !== null && [h("line.copied", { x2: x, y1: 8, y2: 8 }), h(is_leader ? "circle.leads" : "circle", { cx: x, cy: 8, r: 5 })]);
