@@ -109,7 +109,7 @@ pub use machine::{
     shard_of,
     shards::{Origin, Shard, ShardServer},
     split::{Split, SplitRefusal, SplitStep},
-    step_limit::{Waste, WasteCause},
+    step_limit::{CostlyFailure, CostlyFailure as Waste, FailureCause, FailureCause as WasteCause},
     system::ClusterRecord,
     verify::{Findings, find_corruption, verify},
 };

@@ -28,9 +28,9 @@ pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::new_cluster::{members_after, shard_of};
 use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
-    Applied, Audit, ClusterTime, Command, Corruption, Database, Entry, Levels, Limit, Limits, Lookups,
-    Members, Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError, WaitKey,
-    Waste,
+    Applied, Audit, ClusterTime, Command, Corruption, CostlyFailure, Database, Entry, Levels, Limit, Limits,
+    Lookups, Members, Observer, Outcome, Prefetch, Reply, Seq, SessionId, SessionKind, Store, StoreError,
+    WaitKey,
     codec::Encoding,
     data::{
         counts::Counts, databases::Databases, expiry::ExpiryIndex, import::Import, index::Catalog,
@@ -90,7 +90,7 @@ pub struct Machine<S> {
     audits: Vec<Audit>,
     cross_slot_writes: Vec<(&'static str, Database)>,
     refusals: Vec<Limit>,
-    waste: Vec<Waste>,
+    costly_failures: Vec<CostlyFailure>,
     /// The error from a failed `apply`, after which the in-memory fields are ahead of the store.
     failed: Option<StoreError>,
 }
@@ -146,7 +146,7 @@ impl<S: Store> Machine<S> {
             audits: Vec::new(),
             cross_slot_writes: Vec::new(),
             refusals: Vec::new(),
-            waste: Vec::new(),
+            costly_failures: Vec::new(),
             failed: None,
         })
     }
@@ -282,8 +282,8 @@ impl<S: Store> Machine<S> {
     }
 
     /// The costly failures among this server's requests in the latest batch.
-    pub fn waste(&self) -> &[Waste] {
-        &self.waste
+    pub fn costly_failures(&self) -> &[CostlyFailure] {
+        &self.costly_failures
     }
 
     /// Total work of the slow writes in the applied entries, for [`Proposer`](crate::Proposer).
@@ -415,7 +415,7 @@ impl<S: Store> Machine<S> {
         state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());
         self.cross_slot_writes.clear();
         self.refusals.clear();
-        self.waste.clear();
+        self.costly_failures.clear();
         let mut applier = EntryApplier {
             applied: &mut self.applied,
             members: &mut self.members,
@@ -429,7 +429,7 @@ impl<S: Store> Machine<S> {
             refusals: &mut self.refusals,
             reaper: &mut self.reaper,
             slow_steps: &mut self.slow_steps,
-            waste: &mut self.waste,
+            costly_failures: &mut self.costly_failures,
             state: &mut state,
             is_served,
             known: self.known,

@@ -1,7 +1,7 @@
 //! The step limit in a proposal. `testing/swarm/tests/machine.rs` tries it with random commands.
 
 use pontoon_kv::{
-    CommandError, Database, EvictionPolicy, Limit, Outcome, Proposal, Quota, Reply, WasteCause,
+    CommandError, Database, EvictionPolicy, FailureCause, Limit, Outcome, Proposal, Quota, Reply,
 };
 
 use crate::common::{FEW_STEPS, Group, command, integer, plain, with_id, write_id};
@@ -26,7 +26,7 @@ fn a_throttled_write_is_undone_and_its_error_is_recorded() {
     let copy = |seq| with_id(server, seq, write_id(client, 1, 1), command(LONG));
     assert_eq!(group.apply_one(limited(copy(1), 1_000)), throttled());
     assert_eq!(group.apply_one(copy(2)), throttled());
-    assert_eq!(group.machine.waste(), [], "a duplicate takes no time");
+    assert_eq!(group.machine.costly_failures(), [], "a duplicate takes no time");
     assert_eq!(group.apply_one(limited(plain(server, 3, command("INCR n")), 1_000)), integer(1));
 }
 
@@ -44,7 +44,7 @@ fn a_script_cannot_catch_its_step_limit() {
 }
 
 #[test]
-fn only_costly_failures_are_waste() {
+fn only_costly_failures_are_reported() {
     let mut group = Group::with(FEW_STEPS);
     let server = group.open_server();
     let excessive = format!("BATCH 5{}", " 2 SCRIPT FLUSH".repeat(5));
@@ -52,16 +52,19 @@ fn only_costly_failures_are_waste() {
     for (proposal, expected) in [
         (write(1, LONG), None),
         (write(2, "LPUSH n wrong-type"), None),
-        (write(3, &excessive), Some((1 << 18, WasteCause::Failed(Some(Limit::WriteSteps))))),
-        (limited(write(4, LONG), 100), Some((100, WasteCause::Throttled))),
+        (write(3, &excessive), Some((1 << 18, FailureCause::Failed(Some(Limit::WriteSteps))))),
+        (limited(write(4, LONG), 100), Some((100, FailureCause::Throttled))),
     ] {
         group.apply_one(proposal);
-        assert_eq!(group.machine.waste().first().map(|waste| (waste.steps, waste.cause)), expected);
+        assert_eq!(
+            group.machine.costly_failures().first().map(|failure| (failure.steps, failure.cause)),
+            expected
+        );
     }
 }
 
 #[test]
-fn a_refusal_for_lack_of_space_is_no_waste() {
+fn a_refusal_for_lack_of_space_is_not_reported() {
     let mut limits = FEW_STEPS;
     limits.quotas.set(Database::FIRST, Quota { bytes_max: 1, policy: EvictionPolicy::NoEviction });
     let mut group = Group::with(limits);
@@ -69,5 +72,5 @@ fn a_refusal_for_lack_of_space_is_no_waste() {
     let server = group.open_server();
     let outcome = group.apply_one(plain(server, 1, command(LONG)));
     assert!(format!("{outcome:?}").contains("OOM"), "{outcome:?}");
-    assert_eq!(group.machine.waste(), []);
+    assert_eq!(group.machine.costly_failures(), []);
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use pontoon_kv::{
-    Applied, Change, ClusterTime, Command, Credentials, DiskSpace, Entry, Guard, Index, Members, NodeId,
-    Outcome, Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, Waste, WriteId, WriteKind,
-    registry::CHANGES_METADATA,
+    Applied, Change, ClusterTime, Command, CostlyFailure, Credentials, DiskSpace, Entry, Guard, Index,
+    Members, NodeId, Outcome, Principal, Refusal, Reply, Seq, SessionId, Slot, Term, WaitKey, WriteId,
+    WriteKind, registry::CHANGES_METADATA,
 };
 use pontoon_resp::cluster::SlotRange;
 
@@ -204,9 +204,9 @@ pub enum Input {
     ClientLeft(Ticket),
     /// All [`Persist`]s up to this number are durable.
     Persisted(u64),
-    /// The [costly failures](pontoon_kv::Machine::waste) in a batch of entries. Report them before
-    /// that batch's [`Input::Applied`].
-    Wasted(Vec<Waste>),
+    /// The [costly failures](pontoon_kv::Machine::costly_failures) in a batch of entries. Report
+    /// them before that batch's [`Input::Applied`].
+    CostlyFailures(Vec<CostlyFailure>),
     /// The state machine has applied the entries of [`Output::Apply`] up to `index`.
     Applied {
         /// The last entry applied.

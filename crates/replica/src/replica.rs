@@ -155,7 +155,7 @@ impl Replica {
             Input::Request(ticket, sender, request) => return self.on_request(ticket, sender, request),
             Input::ClientLeft(ticket) => self.requests.set_needs_outcome(ticket, false),
             Input::Persisted(number) => self.on_persisted(number),
-            Input::Wasted(waste) => self.requests.on_waste(waste, self.now),
+            Input::CostlyFailures(failures) => self.requests.on_costly_failures(failures, self.now),
             Input::Applied { index, outcomes, next_work, slow_steps } => {
                 self.on_applied(index, outcomes);
                 self.requests.set_slow_steps(slow_steps);

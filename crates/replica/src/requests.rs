@@ -20,8 +20,8 @@ mod waiter;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    CallId, Change, ClusterId, Command, DiskSpace, Guard, Index, Members, NodeId, Outcome, Proposal,
-    Proposals, Proposer, Refusal, SessionId, SessionKind, WaitKey, Waste, WriteId,
+    CallId, Change, ClusterId, Command, CostlyFailure, DiskSpace, Guard, Index, Members, NodeId, Outcome,
+    Proposal, Proposals, Proposer, Refusal, SessionId, SessionKind, WaitKey, WriteId,
 };
 use raft::eraftpb;
 
@@ -338,10 +338,10 @@ impl Requests {
     }
 
     /// Charges failed writes to their senders. Their outcomes haven't been delivered yet.
-    pub(crate) fn on_waste(&mut self, wastes: Vec<Waste>, now: u64) {
-        for waste in wastes {
-            let Some((origin, waiter)) = self.session.origin(waste.session, waste.seq) else { continue };
-            let until = self.step_limits.on_waste(origin, waste, now);
+    pub(crate) fn on_costly_failures(&mut self, failures: Vec<CostlyFailure>, now: u64) {
+        for failure in failures {
+            let Some((origin, waiter)) = self.session.origin(failure.session, failure.seq) else { continue };
+            let until = self.step_limits.on_waste(origin, failure, now);
             if until > now
                 && let Some(waiter) = waiter
             {
@@ -350,7 +350,7 @@ impl Requests {
         }
     }
 
-    /// Holds back the errors that [`Requests::on_waste`] has decided to delay.
+    /// Holds back the errors that [`Requests::on_costly_failures`] has decided to delay.
     pub(crate) fn hold_errors(&mut self, answers: &mut Answers) {
         self.delayed.hold(answers);
     }

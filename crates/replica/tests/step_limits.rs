@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::{FeatureLevel, Levels, Limits, Members, WasteCause};
+use pontoon_kv::{FailureCause, FeatureLevel, Levels, Limits, Members};
 use pontoon_replica::Input;
 
 use crate::script::{Script, config};
@@ -20,7 +20,7 @@ fn poll(leader: &mut Script, ticket: u64) -> Vec<String> {
 
 fn is_throttled(leader: &mut Script, ticket: u64) -> bool {
     poll(leader, ticket);
-    leader.machine.waste()[0].cause == WasteCause::Throttled
+    leader.machine.costly_failures()[0].cause == FailureCause::Throttled
 }
 
 fn after_two_failures(level: FeatureLevel) -> Script {

@@ -11,9 +11,9 @@ use super::{
     space, step_limit, system,
 };
 use crate::{
-    Applied, Change, ClusterTime, Command, ConfState, Database, DecodeError, Entry, Guard, Levels, Limit,
-    Limits, Lookups, Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError, WaitKey, Waste,
-    WriteId, WriteKind,
+    Applied, Change, ClusterTime, Command, ConfState, CostlyFailure, Database, DecodeError, Entry, Guard,
+    Levels, Limit, Limits, Lookups, Members, Outcome, Proposal, Refusal, Reply, Seq, SessionId, StoreError,
+    WaitKey, WriteId, WriteKind,
     data::{
         databases::Databases,
         expiry::{self, ExpiryIndex},
@@ -70,7 +70,7 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) refusals: &'a mut Vec<Limit>,
     pub(super) reaper: &'a mut Reaper,
     pub(super) slow_steps: &'a mut SlowSteps,
-    pub(super) waste: &'a mut Vec<Waste>,
+    pub(super) costly_failures: &'a mut Vec<CostlyFailure>,
     pub(crate) state: &'a mut Overlay<'s>,
     /// Whether the caller needs the outcomes of the requests in a server's session.
     pub(super) is_served: &'a dyn Fn(SessionId) -> bool,
@@ -260,9 +260,10 @@ impl EntryApplier<'_, '_> {
                 None => run(state, &mut budget)?,
             };
             if wanted
-                && let Some(waste) = Waste::of(request, state.usage.steps - steps_before, &budget, limits)
+                && let Some(failure) =
+                    CostlyFailure::of(request, state.usage.steps - steps_before, &budget, limits)
             {
-                self.waste.push(waste);
+                self.costly_failures.push(failure);
             }
             Ok(if let SlotUse::Unowned(slot) = budget.slots { moved(slot) } else { outcome })
         };

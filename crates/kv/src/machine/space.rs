@@ -3,8 +3,8 @@
 //! A request runs first, and is undone if it needed space that isn't there. Redis has to decide in
 //! advance, so it refuses a worker's script that would have shrunk its queue.
 //!
-//! Such a refusal isn't [waste](crate::Waste), because throttling would also hit the cleanup that
-//! makes room. It takes no longer than the same write would with enough space.
+//! Such a refusal isn't a [`CostlyFailure`](crate::CostlyFailure), because throttling would also
+//! hit the cleanup that makes room. It takes no longer than the same write would with enough space.
 
 use crate::{
     Command, CommandError, DiskSpace, Limits, Reply, StoreError,

@@ -1,7 +1,7 @@
 //! Runs requests with fewer steps than `write-steps-max`, and reports the work of failed writes.
 //!
 //! The log only enforces a proposal's step limit. Its server chooses the limit from the reported
-//! [`Waste`], so that policy can change without a new feature level.
+//! [`CostlyFailure`], so that policy can change without a new feature level.
 
 use crate::{
     Command, CommandError, Limit, Limits, Outcome, Seq, SessionId, StoreError,
@@ -19,7 +19,7 @@ const HARMLESS_STEPS_MAX: u64 = 1 << 16;
 
 /// A request that has failed after a lot of work, or has exceeded its proposal's step limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Waste {
+pub struct CostlyFailure {
     /// The proposing server's session.
     pub session: SessionId,
     /// The request's sequence number in that session.
@@ -27,19 +27,19 @@ pub struct Waste {
     /// The steps that the request took, up to its limit.
     pub steps: u64,
     /// Why the request failed.
-    pub cause: WasteCause,
+    pub cause: FailureCause,
 }
 
-/// The reason for a [`Waste`].
+/// The reason for a [`CostlyFailure`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WasteCause {
+pub enum FailureCause {
     /// The request has exceeded its proposal's step limit, and might succeed without it.
     Throttled,
     /// The request has failed by itself, possibly because of this limit.
     Failed(Option<Limit>),
 }
 
-impl Waste {
+impl CostlyFailure {
     /// Describes a request that has just ended, unless it has succeeded or was cheap.
     #[inline]
     pub(super) fn of(
@@ -47,18 +47,18 @@ impl Waste {
         steps: u64,
         budget: &Budget,
         limits: &Limits,
-    ) -> Option<Waste> {
+    ) -> Option<CostlyFailure> {
         let steps_max = u64::from(limits.write_steps_max);
         let cause = if budget.is_throttled {
-            WasteCause::Throttled
+            FailureCause::Throttled
         } else if (budget.is_undone || budget.refused_by.is_some())
             && steps > (steps_max / HARMLESS_DIVISOR).min(HARMLESS_STEPS_MAX)
         {
-            WasteCause::Failed(budget.refused_by)
+            FailureCause::Failed(budget.refused_by)
         } else {
             return None;
         };
-        Some(Waste { session, seq, steps: steps.min(steps_max), cause })
+        Some(CostlyFailure { session, seq, steps: steps.min(steps_max), cause })
     }
 }
 

@@ -457,7 +457,7 @@ impl Script {
             let outcomes = self.machine.apply(entries).expect("a state in memory can't fail");
             let (index, next_work) = (self.machine.applied().index, self.machine.next_work());
             let slow_steps = self.machine.slow_steps();
-            self.replica.step(Input::Wasted(self.machine.waste().to_vec()));
+            self.replica.step(Input::CostlyFailures(self.machine.costly_failures().to_vec()));
             self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
             entries = &entries[entries.partition_point(|entry| entry.index <= index)..];
         }

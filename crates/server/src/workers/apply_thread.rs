@@ -8,8 +8,8 @@ use std::{
 
 use crossbeam_channel::Sender;
 use pontoon_kv::{
-    Audit, BATCH_BYTES_MAX, Entry, GroupId, Limit, Limits, Machine, Members, NodeId, Outcome, SessionId,
-    Store, StoreError, WaitKey, WasteCause,
+    Audit, BATCH_BYTES_MAX, Entry, FailureCause, GroupId, Limit, Limits, Machine, Members, NodeId, Outcome,
+    SessionId, Store, StoreError, WaitKey,
     consistency::Range,
     snapshot::{Header, SnapshotWriter},
 };
@@ -124,7 +124,7 @@ impl Applier {
             for limit in self.machine.refusals() {
                 self.core.metrics().limit_refusals.add(*limit);
             }
-            self.report_waste();
+            self.report_costly_failures();
             *self.core.metrics().lookups.lock() += self.machine.take_lookups();
             self.core.corrupt_keys().add(self.machine.take_corruption());
             self.state.disk().run(|| self.core.corrupt_keys().refresh(self.machine.store()))?;
@@ -158,17 +158,17 @@ impl Applier {
 
     /// Reports the batch's costly failures to the core. A throttled write counts as a refusal by
     /// the limit that has led to the throttling, so that `doctor` keeps naming that limit.
-    fn report_waste(&mut self) {
-        let wastes = self.machine.waste();
-        for waste in wastes {
-            match (waste.cause, self.exceeded) {
-                (WasteCause::Failed(limit), _) => self.exceeded = limit,
-                (WasteCause::Throttled, Some(limit)) => self.core.metrics().limit_refusals.add(limit),
-                (WasteCause::Throttled, None) => {}
+    fn report_costly_failures(&mut self) {
+        let failures = self.machine.costly_failures();
+        for failure in failures {
+            match (failure.cause, self.exceeded) {
+                (FailureCause::Failed(limit), _) => self.exceeded = limit,
+                (FailureCause::Throttled, Some(limit)) => self.core.metrics().limit_refusals.add(limit),
+                (FailureCause::Throttled, None) => {}
             }
         }
-        if !wastes.is_empty() {
-            self.core.blocking_submit(Input::Wasted(wastes.to_vec()));
+        if !failures.is_empty() {
+            self.core.blocking_submit(Input::CostlyFailures(failures.to_vec()));
         }
     }
 

@@ -234,7 +234,7 @@ impl World {
         }
         let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
         let took_us = (process.machine.steps() - steps_before) * self.setup.step_ns / 1_000;
-        let waste = process.machine.waste().to_vec();
+        let failures = process.machine.costly_failures().to_vec();
         let shard = members.slots.shard();
         process.published.try_iter().for_each(|message| self.applications.on_executed(message, shard));
         if let Some(archive) = &mut self.archive
@@ -249,7 +249,8 @@ impl World {
         // A child continues its parent's time as it was at the split's `Commit`.
         self.set_members(server, members);
         self.history.on_clock(shard, clock.0);
-        let inputs = vec![Input::Wasted(waste), Input::Applied { index, outcomes, next_work, slow_steps }];
+        let inputs =
+            vec![Input::CostlyFailures(failures), Input::Applied { index, outcomes, next_work, slow_steps }];
         if took_us > 0
             && let Some(process) = &mut self.nodes[server].process
         {
