@@ -83,7 +83,7 @@ fn settle(evictor: &mut Evictor, group: &mut Group) {
         let Sweep::Evict(commands) = sweep(evictor, group) else { return };
         execute_all(group, commands);
     }
-    panic!("the evictor never rests");
+    panic!("the evictor never pauses");
 }
 
 #[test]

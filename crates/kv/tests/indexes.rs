@@ -58,7 +58,7 @@ fn fill(group: &mut Group, documents: usize) {
     }
 }
 
-/// Applies empty entries for as long as an idle leader would, including after a short rest.
+/// Applies empty entries for as long as an idle leader would, including after a short pause.
 fn settle(group: &mut Group) {
     for _ in 0..10_000 {
         if group.machine.next_work().is_none_or(|next| next.0 > group.clock + 5_000) {

@@ -9,13 +9,13 @@ use pontoon_kv::{ClusterTime, Index};
 /// time since the last one, and a new write has to wait for that work.
 pub(crate) const INTERVAL_MS: u64 = 25;
 
-/// Maximum rest in milliseconds. The cap matters because an entry's duration may include waiting
+/// Maximum pause in milliseconds. The cap matters because an entry's duration may include waiting
 /// for a disk or a quorum.
-const REST_MS_MAX: u64 = 1_000;
+const PAUSE_MS_MAX: u64 = 1_000;
 
 /// Decides when the next empty entry is due.
 ///
-/// After each empty entry, the leader rests for as long as the entry took, so cleanup uses at most
+/// After each empty entry, the leader pauses for as long as the entry took, so cleanup uses at most
 /// half of its time. Otherwise a slightly slower follower would fall ever further behind. That
 /// follower's clients would stall, which would make the leader look idle and keep it appending.
 #[derive(Debug, Default)]
@@ -24,8 +24,8 @@ pub(crate) struct EmptyEntries {
     next_work: Option<ClusterTime>,
     /// The empty entry that isn't applied yet, and the uptime at which it was appended.
     pending: Option<(Index, u64)>,
-    /// The uptime at which the rest ends.
-    rested_ms: u64,
+    /// The uptime at which the pause ends.
+    pause_end_ms: u64,
 }
 
 impl EmptyEntries {
@@ -36,13 +36,13 @@ impl EmptyEntries {
     pub(crate) fn on_applied(&mut self, applied: Index, next_work: Option<ClusterTime>, uptime_ms: u64) {
         self.next_work = next_work;
         if let Some((_, appended_ms)) = self.pending.take_if(|(index, _)| *index <= applied) {
-            self.rested_ms = uptime_ms + uptime_ms.saturating_sub(appended_ms).min(REST_MS_MAX);
+            self.pause_end_ms = uptime_ms + uptime_ms.saturating_sub(appended_ms).min(PAUSE_MS_MAX);
         }
     }
 
     /// Whether an idle leader should append an empty entry.
     pub(crate) fn is_due(&self, now: ClusterTime, uptime_ms: u64) -> bool {
-        self.next_work.is_some_and(|at| at <= now) && self.rested_ms <= uptime_ms
+        self.next_work.is_some_and(|at| at <= now) && self.pause_end_ms <= uptime_ms
     }
 }
 

@@ -72,8 +72,8 @@ pub(crate) struct IndexState {
     /// During the backfill of an `FT.ALTER`, the number of fields that every row already has. Zero
     /// during the first backfill.
     pub(crate) complete_fields: u64,
-    /// The end of the latest rest, with which background work has made up for a costly document.
-    pub(crate) rest_end: ClusterTime,
+    /// The end of the latest pause, with which background work has made up for a costly document.
+    pub(crate) pause_end: ClusterTime,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -290,8 +290,8 @@ impl Encoding for IndexState {
         if self.is_backfilling() {
             put_varint(out, self.complete_fields);
         }
-        if self.rest_end.0 > 0 {
-            put_varint(out, self.rest_end.0);
+        if self.pause_end.0 > 0 {
+            put_varint(out, self.pause_end.0);
         }
     }
 
@@ -314,7 +314,7 @@ impl Encoding for IndexState {
             state.complete_fields = from.varint()?;
         }
         if from.remaining() > 0 {
-            state.rest_end = read_time(from)?.ok_or(DecodeError::Invalid("a time of 0 must be omitted"))?;
+            state.pause_end = read_time(from)?.ok_or(DecodeError::Invalid("a time of 0 must be omitted"))?;
         }
         Ok(state)
     }

@@ -59,20 +59,20 @@ struct Hand {
     /// The store key at which the sweep continues.
     next: Bytes,
     ghosts: Ghosts,
-    lap: Lap,
+    pass: Pass,
     /// The database's size at the previous sweep.
     seen_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Lap {
-    Fruitful,
+enum Pass {
+    Evicting,
     /// The hand has found no victim since it was at the first key.
-    Fruitless {
+    Searching {
         since: ClusterTime,
     },
-    /// A whole lap had no victim, as in a `volatile` database without TTLs.
-    Resting {
+    /// A whole pass had no victim, as in a `volatile` database without TTLs.
+    Paused {
         until: ClusterTime,
     },
 }
@@ -124,7 +124,7 @@ impl Evictor {
             let growth = counts.bytes.saturating_sub(hand.seen_bytes);
             hand.seen_bytes = counts.bytes;
             if counts.bytes <= quota.bytes_max
-                || matches!(hand.lap, Lap::Resting { until } if context.now < until)
+                || matches!(hand.pass, Pass::Paused { until } if context.now < until)
             {
                 continue;
             }
@@ -153,10 +153,10 @@ impl Hand {
     /// Starts at an arbitrary key, so that failovers don't hit the same keys again and again.
     fn new(database: Database, context: &ReadContext) -> Hand {
         let next = position_key(database, ScanPosition::of(&context.index.0.to_le_bytes()));
-        Hand { next, ghosts: Ghosts::default(), lap: Lap::Fruitful, seen_bytes: 0 }
+        Hand { next, ghosts: Ghosts::default(), pass: Pass::Evicting, seen_bytes: 0 }
     }
 
-    /// Moves on until the victims make the database fit, or the sweep or the lap ends.
+    /// Moves on until the victims make the database fit, or the sweep or the pass ends.
     fn advance(&mut self, overrun: &Overrun<'_>) -> Result<Vec<(Bytes, Revision)>, StoreError> {
         let Overrun { view, context, database, quota, counts } = *overrun;
         let own = context.databases.own.positions(database);
@@ -199,23 +199,23 @@ impl Hand {
             true
         })?;
         pick(&mut window);
-        self.lap = self.lap.after(!victims.is_empty(), stopped.is_none(), context.now);
+        self.pass = self.pass.after(!victims.is_empty(), stopped.is_none(), context.now);
         self.next = stopped.unwrap_or_default();
         Ok(victims)
     }
 }
 
-impl Lap {
-    fn after(self, has_victims: bool, has_ended: bool, now: ClusterTime) -> Lap {
+impl Pass {
+    fn after(self, has_victims: bool, has_ended: bool, now: ClusterTime) -> Pass {
         match (self, has_victims, has_ended) {
-            // Searching in vain takes at most a tenth of the time, unless a lap is very long.
-            (Lap::Fruitless { since }, false, true) => {
-                let rest_ms = (9 * now.0.saturating_sub(since.0)).clamp(500, 10_000);
-                Lap::Resting { until: ClusterTime(now.0 + rest_ms) }
+            // Searching in vain takes at most a tenth of the time, unless a pass is very long.
+            (Pass::Searching { since }, false, true) => {
+                let pause_ms = (9 * now.0.saturating_sub(since.0)).clamp(500, 10_000);
+                Pass::Paused { until: ClusterTime(now.0 + pause_ms) }
             }
-            (_, _, true) | (Lap::Resting { .. }, false, false) => Lap::Fruitless { since: now },
-            (_, true, false) => Lap::Fruitful,
-            (lap, false, false) => lap,
+            (_, _, true) | (Pass::Paused { .. }, false, false) => Pass::Searching { since: now },
+            (_, true, false) => Pass::Evicting,
+            (pass, false, false) => pass,
         }
     }
 }

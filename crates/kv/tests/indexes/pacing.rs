@@ -67,15 +67,15 @@ fn moved_documents_get_a_bounded_part_of_the_time() {
 }
 
 #[test]
-fn a_rest_survives_a_restart_and_holds_up_no_other_index() {
+fn a_pause_survives_a_restart_and_holds_up_no_other_index() {
     let mut group = costly_documents(100_000);
     create(&mut group, "i");
-    let rest_end = group.machine.next_work().unwrap().0;
+    let pause_end = group.machine.next_work().unwrap().0;
     group.restart();
-    group.clock = rest_end - 1;
+    group.clock = pause_end - 1;
     run(&mut group, "FT.CREATE cheap SCHEMA other TAG");
     assert_eq!(progress(&group), [1, DOCUMENTS]);
-    assert_eq!(group.machine.next_work().unwrap().0, rest_end);
+    assert_eq!(group.machine.next_work().unwrap().0, pause_end);
     group.idle(1);
     assert_eq!(progress(&group), [2, DOCUMENTS]);
 }

@@ -6,7 +6,7 @@
 //! followed by twice its own indexing work, so that writers can't outrun the cleanup.
 //!
 //! A document is indexed in one piece, which can take far more than an entry's share. Its index
-//! then [rests](StoredIndex::rest), so that costly documents get a bounded part of the time.
+//! then [pauses](StoredIndex::pause), so that costly documents get a bounded part of the time.
 
 use std::{mem, sync::Arc};
 
@@ -42,15 +42,15 @@ const DOCUMENT_MEMORY_MAX: u64 = 128 << 20;
 /// A scan stops at this many records, or at [`SCANNED_BYTES_MAX`].
 const SCANNED_RECORDS_MAX: usize = 128;
 const SCANNED_BYTES_MAX: usize = 1 << 20;
-/// Steps by which a document may overrun its turn without causing a rest.
+/// Steps by which a document may overrun its turn without causing a pause.
 const TOLERATED_STEPS: u64 = 1024;
-/// Excess steps that cost a millisecond of rest, which is about eight times their duration.
-const STEPS_PER_REST_MS: u64 = 128;
+/// Excess steps that cost a millisecond of pause, which is about eight times their duration.
+const STEPS_PER_PAUSE_MS: u64 = 128;
 
 /// Who pays for a round of work.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Payer {
-    /// The work counts as part of the request that owes it, so only a backfill waits for a rest.
+    /// The work counts as part of the request that owes it, so only a backfill waits for a pause.
     Request,
     Entry,
 }
@@ -168,12 +168,12 @@ fn next_work_ms(call: &mut Call, definition: Arc<Definition>) -> Result<Option<u
     } else if index.state.totals.removed > 0 {
         Some(0)
     } else if index.may_backfill(call) {
-        Some(index.state.rest_end.0)
+        Some(index.state.pause_end.0)
     } else {
         match index.first_due(call) {
             // Replicas get here at different times, so this must not disable the index.
             Err(Failure::Store(StoreError::Corrupt(_))) => None,
-            first => first?.map(|due| due.order.max(index.state.rest_end.0)),
+            first => first?.map(|due| due.order.max(index.state.pause_end.0)),
         }
     };
     Ok(next_ms.into_iter().chain(index.definition.retired_until.map(|until| until.0)).min())
@@ -208,11 +208,11 @@ fn scan_some(call: &mut Call, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Byte
 }
 
 impl StoredIndex {
-    /// Works until `weight_end`. Unless the index is resting, the due list and the backfill both
+    /// Works until `weight_end`. Unless the index is paused, the due list and the backfill both
     /// advance, even without weight.
     fn work(&mut self, call: &mut Call, weight_end: u64, payer: Payer) -> Result<(), Failure> {
         // Deciding this first keeps costly documents in the due list from starving the backfill.
-        let is_awake = self.state.rest_end <= call.now();
+        let is_awake = self.state.pause_end <= call.now();
         let may_analyze = is_awake || payer == Payer::Request;
         while self.process_due(call, weight_end, may_analyze)? && may_continue(call, weight_end) {}
         while is_awake && self.may_backfill(call) && self.backfill(call, weight_end)? {}
@@ -226,9 +226,9 @@ impl StoredIndex {
 
     /// Makes up for the part of a document's `steps` that came after `weight_end`.
     ///
-    /// The rest grows with the number of resting indexes, which bounds their total share. A common
-    /// rest would do that too, but then one costly index would hold up all others.
-    fn rest(&mut self, call: &mut Call, steps: u64, weight_end: u64) -> Result<(), Failure> {
+    /// The pause grows with the number of paused indexes, which bounds their total share. A common
+    /// pause would do that too, but then one costly index would hold up all others.
+    fn pause(&mut self, call: &mut Call, steps: u64, weight_end: u64) -> Result<(), Failure> {
         let excess = steps.min(call.log().usage.weight().saturating_sub(weight_end) / STEP_WEIGHT);
         // During an import, there are no other writers to protect.
         if excess <= TOLERATED_STEPS || call.log().is_importing {
@@ -236,12 +236,12 @@ impl StoredIndex {
         }
         let others: Vec<_> =
             call.log().indexes.iter().filter(|other| other.id != self.id()).cloned().collect();
-        let mut resting = 1;
+        let mut paused = 1;
         for other in others {
-            resting += u64::from(StoredIndex::open(call, other)?.state.rest_end > call.now());
+            paused += u64::from(StoredIndex::open(call, other)?.state.pause_end > call.now());
         }
-        let end = ClusterTime(call.now().0.saturating_add(resting * excess / STEPS_PER_REST_MS));
-        self.state.rest_end = self.state.rest_end.max(end);
+        let end = ClusterTime(call.now().0.saturating_add(paused * excess / STEPS_PER_PAUSE_MS));
+        self.state.pause_end = self.state.pause_end.max(end);
         Ok(())
     }
 
@@ -369,6 +369,6 @@ impl StoredIndex {
         }
         // Work is counted before it's done, so a failure can count more than the budget.
         let steps = (call.log().usage.steps - steps_before).min(limits.write_steps_max.into());
-        self.rest(call, steps, weight_end)
+        self.pause(call, steps, weight_end)
     }
 }
