@@ -14,7 +14,7 @@ import pytest
 
 from cgroup import MIB, Group
 from cluster import PEER, PORT, ROOT, SERVERS, Connection, encode, eventually, print_header, print_row, progress
-from crowd import Crowd
+from connection_group import ConnectionGroup
 
 PIPELINED_WRITES = 10
 # More than the state store's memory under the chart's limit.
@@ -180,7 +180,7 @@ def test_memory(new_cluster, groups, name):
 
 def broadcast(count, size):
     def run(port, disrupt):
-        subscribers, publisher = Crowd(port, 1000), Connection(port)
+        subscribers, publisher = ConnectionGroup(port, 1000), Connection(port)
         subscribers.exchange(encode(["SUBSCRIBE", "news"]), b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n")
         texts = [str(number).encode().ljust(size, b"x") for number in range(count)]
         publisher.call("EVAL", "for _, text in ipairs(ARGV) do redis.call('PUBLISH', 'news', text) end", 0, *texts)
@@ -192,7 +192,7 @@ def broadcast(count, size):
 def uploads(size):
     def run(port, disrupt):
         request = ["EVAL", "redis.call('INCR', 'uploads') return redis.call('SET', 'page', ARGV[1])", 0, b"x" * size]
-        Crowd(port, 400).exchange(encode(request), b"+OK\r\n", disrupt)
+        ConnectionGroup(port, 400).exchange(encode(request), b"+OK\r\n", disrupt)
         assert Connection(port).call("GETDEL", "uploads") == b"400"
 
     return run

@@ -15,7 +15,7 @@ import time
 import pytest
 
 from cluster import PATIENT, Connection, encode, eventually, run, wait_for
-from crowd import Crowd
+from connection_group import ConnectionGroup
 from harness import TIMING_SENSITIVE, both_forms
 
 PASSWORD = "example-password"
@@ -158,12 +158,12 @@ class Writers:
     """Bystanders that share the uploaders' user and key: concurrent, large, pipelined and tracking."""
 
     def __init__(self, port):
-        self.crowd, self.single, self.tracking = Crowd(port, 20), Crowd(port, 1), Connection(port)
+        self.group, self.single, self.tracking = ConnectionGroup(port, 20), ConnectionGroup(port, 1), Connection(port)
         self.tracking.call("CLIENT", "TRACKING", "ON")
 
     def round(self):
         began = time.monotonic()
-        self.crowd.exchange(encode(["SET", "page", bytes(50_000)]), b"+OK\r\n")
+        self.group.exchange(encode(["SET", "page", bytes(50_000)]), b"+OK\r\n")
         self.single.exchange(encode(["SET", "page", bytes(1_000_000)]), b"+OK\r\n")
         self.single.exchange(encode(["SET", "page", bytes(20_000)]) * 10, b"+OK\r\n" * 10)
         assert self.tracking.call("GET", "page") == bytes(20_000)
@@ -199,7 +199,7 @@ def test_misbehaving_uploads(new_cluster, short):
     cluster.start_proxy(*(PATIENT if short else []))
     for server in cluster.servers():
         port, figure = cluster.port + server, lambda name, server=server: int(cluster.info(server, "stats")[name])
-        idle, bystanders = Crowd(port, 2000), [Writers(port), Writers(cluster.port)]
+        idle, bystanders = ConnectionGroup(port, 2000), [Writers(port), Writers(cluster.port)]
         control = max(writers.round() for writers in bystanders)
         for kind, (first_bytes, rate, delay_max) in UPLOADS.items():
             stop, uploads, before = threading.Event(), [], figure("total_net_input_bytes")

@@ -19,7 +19,7 @@ struct Reader {
 }
 
 /// Connects 64 clients per greeting. The groups use the same key names.
-fn crowd(proxy: &Proxy, greetings: &[&str]) -> Vec<Reader> {
+fn connect_readers(proxy: &Proxy, greetings: &[&str]) -> Vec<Reader> {
     let connect = |number: usize| {
         let (mut connection, key) = (proxy.connect(), format!("k{}", number / greetings.len()));
         let greeting = greetings[number % greetings.len()].to_string();
@@ -76,7 +76,7 @@ fn random_clients_get_their_own_replies_in_order() {
         let (mut rng, mut cluster) = (Rng::new(seed), Cluster::start(3, &[]));
         await_all(&cluster);
         let proxy = Proxy::start(&cluster, &[]);
-        let (mut admin, mut readers) = (proxy.connect(), crowd(&proxy, &["SELECT 0", "SELECT 1"]));
+        let (mut admin, mut readers) = (proxy.connect(), connect_readers(&proxy, &["SELECT 0", "SELECT 1"]));
         let other_proxy = Proxy::start(&cluster, &[]);
         let (mut writer, fatal_round) = (other_proxy.connect(), rng.below(8));
         for round in 0..8 {
@@ -118,7 +118,7 @@ fn a_shared_read_obeys_its_clients_state_and_permissions() {
     for request in ["ACL SETUSER tenant on >secret ~k* +@all", "SET private 1"] {
         assert_eq!(admin.ask(request), Reply::Ok);
     }
-    let (mut readers, mut client) = (crowd(&proxy, &["SELECT 0"]), proxy.connect());
+    let (mut readers, mut client) = (connect_readers(&proxy, &["SELECT 0"]), proxy.connect());
     let mut read_after = |client: &mut Connection, request: &str| {
         await_sharing(&cluster, &mut admin, &mut readers);
         // This makes the client eligible both before and after its state changes.

@@ -149,13 +149,13 @@ fn a_hung_disk_is_detected_without_any_writes() {
 #[test]
 fn the_doctor_reports_a_full_server_and_queries_the_others() {
     let cluster = start_healthy(3, &["--connections-max", "20"]);
-    let mut crowd: Vec<Connection> = Vec::new();
+    let mut accepted: Vec<Connection> = Vec::new();
     cluster.wait_until("the server is full", || {
         let mut client = cluster.connect(1);
         if client.try_call(&["SELECT", "0"]) == Some(pontoon_resp::Reply::Ok) {
-            crowd.push(client);
+            accepted.push(client);
         }
-        crowd.len() == 20
+        accepted.len() == 20
     });
     await_problem(&cluster, Cause::Unreachable, 1);
     let status = run(&["status", "--servers", &cluster.addresses().join(",")]);

@@ -38,8 +38,8 @@ pub type StreamId = u64;
 /// Number of shared frames that both sides remember.
 const HISTORY_FRAMES: usize = 64;
 
-/// A connection with more streams than this is crowded.
-const CROWD_STREAMS: usize = 256;
+/// A connection with more streams than this has a high fan-out, so its subscribers get less credit.
+const HIGH_FAN_OUT_STREAMS: usize = 256;
 
 /// Maximum number of frames that a server receives in one step. Each may wake a task, and the
 /// thread's heartbeats have to wait for all of those.
@@ -174,8 +174,8 @@ impl Multiplexer {
         is_shared: bool,
         waker: &Waker,
     ) -> Poll<io::Result<usize>> {
-        let is_in_crowd = is_shared && self.streams.len() > CROWD_STREAMS;
-        let withheld = if is_in_crowd { self.frame_bytes.withheld_from_crowds() } else { 0 };
+        let is_high_fan_out = is_shared && self.streams.len() > HIGH_FAN_OUT_STREAMS;
+        let withheld = if is_high_fan_out { self.frame_bytes.withheld_at_high_fan_out() } else { 0 };
         let stream = self.streams.get_mut(&id).expect("the stream is open");
         if stream.is_closed || self.failure.is_some() {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));

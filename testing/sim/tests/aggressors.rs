@@ -401,7 +401,7 @@ fn delayed_errors_do_not_make_an_impatient_proxy_fail_over() {
 }
 
 /// With the default budget, 100 reduced attempts outlast every timeout, so clients reconnect.
-fn check_crowd(target: Option<Server>) {
+fn check_many_pollers(target: Option<Server>) {
     for seed in seeds(2) {
         let mut run = Run::with(seed, Some(Limits::DEFAULT.write_steps_max), Settings::REQUEST_TIMEOUT);
         for _ in 0..100 {
@@ -421,11 +421,11 @@ fn check_crowd(target: Option<Server>) {
 }
 
 #[test]
-fn a_crowd_cannot_escape_by_reconnecting() {
-    check_crowd(Some(0));
+fn many_pollers_cannot_escape_by_reconnecting() {
+    check_many_pollers(Some(0));
 }
 
 #[test]
-fn a_crowd_cannot_escape_through_the_proxys_retries() {
-    check_crowd(None);
+fn many_pollers_cannot_escape_through_the_proxys_retries() {
+    check_many_pollers(None);
 }

@@ -65,7 +65,7 @@ fn a_nearly_full_pool_waits_until_a_transfer_is_processed() {
 }
 
 #[test]
-fn a_new_transfer_does_not_wait_for_a_crowd_to_stall_in_turn() {
+fn a_new_transfer_does_not_wait_for_others_to_stall_in_turn() {
     let (mut pool, now) = pool(&[1; 50]);
     assert!((0..=50).all(|id| !pool.grow(id, MIB, now)));
     assert_eq!(pool.admit(now), Some(0));

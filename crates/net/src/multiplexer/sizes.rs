@@ -28,9 +28,10 @@ impl FrameBytes {
         self.0 * 64
     }
 
-    /// The credit that a subscriber leaves unused on a crowded connection, because the proxy has a
-    /// copy of each unread byte. The rest must exceed the quarter after which credit is returned.
-    pub(super) fn withheld_from_crowds(self) -> usize {
+    /// The credit that a subscriber leaves unused on a connection with many streams, because the
+    /// proxy has a copy of each unread byte. The rest must exceed the quarter after which credit is
+    /// returned.
+    pub(super) fn withheld_at_high_fan_out(self) -> usize {
         self.0 * 22
     }
 

@@ -68,7 +68,9 @@ fn an_unread_stream_does_not_block_other_streams() {
         let text = |id: u64| Vec::from_iter((0..3_000u64).map(|at| (at * (id % 3 + 1) % 251) as u8));
         let mut streams =
             Vec::from_iter((0..count).map(|id| (text(id), Vec::new(), Woken::new(), Woken::new())));
-        let (driver, mut sending, mut input) = (Woken::new(), BytesMut::new(), BytesMut::new());
+        let driver = Woken::new();
+        let mut sending = BytesMut::new();
+        let mut input = BytesMut::new();
         for step in 0.. {
             assert!(step < 200_000, "seed {seed} is stuck");
             let id = rng.below(count);
@@ -129,7 +131,8 @@ fn a_shared_frame_crosses_the_connection_once() {
 
 #[test]
 fn references_are_expanded_incrementally() {
-    let ((mut server, mut proxy), mut bytes) = (connected(100), BytesMut::new());
+    let (mut server, mut proxy) = connected(100);
+    let mut bytes = BytesMut::new();
     assert!((0..100).all(|id| write(&mut server, id, &[7; 64], true)));
     server.take_output(&mut bytes, Waker::noop());
     proxy.receive(&mut bytes).unwrap();
@@ -186,7 +189,8 @@ fn arbitrary_frames_stay_within_the_windows() {
 fn frames_match_proxy_protocol_5() {
     let kinds = [Kind::Open, Kind::Data, Kind::Shared, Kind::Repeat, Kind::Credit, Kind::Close];
     for (number, kind) in (0_u8..).zip(kinds) {
-        let (released, mut sent) = ([number, 0xac, 0x02, 7], BytesMut::new());
+        let released = [number, 0xac, 0x02, 7];
+        let mut sent = BytesMut::new();
         Header(kind, 300, 7).encode(&mut sent);
         assert_eq!(sent[..], released);
         let header = Header::decode(&mut &released[..]).unwrap().unwrap();
@@ -209,7 +213,7 @@ fn the_pool_keeps_its_frames_and_sizes() {
     assert_eq!(bytes[..], [4, 7, 0]);
     proxy.receive(&mut bytes).unwrap();
     assert!(server.has_pool() && proxy.has_pool());
-    assert_eq!((FrameBytes::DEFAULT.assured(), FrameBytes::DEFAULT.pooled()), (16 << 10, 2 << 20));
+    assert_eq!((FrameBytes::DEFAULT.guaranteed(), FrameBytes::DEFAULT.pooled()), (16 << 10, 2 << 20));
 }
 
 /// Writes as much as the streams `0..count` may.
@@ -244,8 +248,9 @@ fn a_server_that_has_not_accepted_the_pool_gets_full_windows() {
 }
 
 #[test]
-fn a_server_takes_a_crowd_of_streams_in_small_steps() {
-    let ((mut server, mut proxy), mut bytes) = (connected(0), BytesMut::new());
+fn a_server_takes_many_streams_in_small_steps() {
+    let (mut server, mut proxy) = connected(0);
+    let mut bytes = BytesMut::new();
     (0..10_000).for_each(|id| proxy.open(id));
     proxy.take_output(&mut bytes, Waker::noop());
     assert!(server.receive(&mut bytes).unwrap().len() <= STEP_FRAMES_MAX);

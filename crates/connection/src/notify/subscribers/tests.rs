@@ -55,13 +55,13 @@ fn subscribers_share_a_message_even_while_catching_up() {
     let subscribers = Arc::<Subscribers>::default();
     subscribers.on_applied(Index(0));
     publish(&subscribers, "news", 2 << 20);
-    let mut crowd: Vec<_> = (0..1000).map(|_| Subscription::new(subscribers.clone())).collect();
-    for subscription in &mut crowd {
+    let mut subscriptions: Vec<_> = (0..1000).map(|_| Subscription::new(subscribers.clone())).collect();
+    for subscription in &mut subscriptions {
         assert!(subscription.renew(&[(Topic::Channel, "news".into())], Position::start_of(Index(1))));
     }
     publish(&subscribers, "news", 2 << 20);
     assert!(subscribers.ledger.bytes() < 5 << 20);
-    assert!(crowd.iter().all(|own| own.take(Waker::noop(), Portion::All).unwrap().len() == 2));
+    assert!(subscriptions.iter().all(|own| own.take(Waker::noop(), Portion::All).unwrap().len() == 2));
 }
 
 #[test]

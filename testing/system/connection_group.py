@@ -10,7 +10,7 @@ from cluster import encode
 SECONDS_MAX = 300
 
 
-class Crowd:
+class ConnectionGroup:
     def __init__(self, port, count):
         hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
