@@ -168,7 +168,7 @@ impl Shared {
     }
 
     /// Retries `attempt` until it succeeds. Returns `None` if the archiver stops first.
-    fn insist<T, E: std::fmt::Display>(
+    fn retry<T, E: std::fmt::Display>(
         &self,
         task: &'static str,
         mut attempt: impl FnMut() -> Result<T, E>,
@@ -204,7 +204,7 @@ impl Shared {
     /// Uploads an object, retrying indefinitely. Returns `None` if the archiver stops first.
     fn store(&self, object: &Object, file: &Scratch) -> Option<()> {
         let name = self.archive.name(object);
-        self.insist("writing to the archive", || {
+        self.retry("writing to the archive", || {
             let stored = self.archive.store.put(&name, &file.0);
             if stored.is_err() && object.kind == Kind::Base {
                 self.progress.lock().is_base_failing = true;

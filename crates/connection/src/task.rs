@@ -86,12 +86,12 @@ impl<S> Action<S> {
     }
 
     /// Submits `request` instead of the action's own single request, and passes the core's answer
-    /// through the asynchronous `detour` before the action sees it. Actions that reply immediately
+    /// through the asynchronous `hook` before the action sees it. Actions that reply immediately
     /// are returned unchanged.
-    pub fn with_detour<F>(
+    pub fn with_answer_hook<F>(
         self,
         request: Request,
-        detour: impl FnOnce(Answer) -> F + Send + 'static,
+        hook: impl FnOnce(Answer) -> F + Send + 'static,
     ) -> Action<S>
     where
         S: 'static,
@@ -102,10 +102,10 @@ impl<S> Action<S> {
             Action::Task(task) => task,
             action => return action,
         };
-        let (mut detour, mut work) = (Some(detour), None);
+        let (mut hook, mut work) = (Some(hook), None);
         let task = Task::new(move |state, wakeup| {
             if let Some(answer) = wakeup.answer {
-                work = detour.take().map(|detour| Box::pin(detour(answer)));
+                work = hook.take().map(|hook| Box::pin(hook(answer)));
             }
             match work.as_mut().map(|work| work.as_mut().poll(&mut Context::from_waker(wakeup.waker))) {
                 Some(Poll::Ready(answer)) => resume(state, Wakeup { answer: Some(answer), ..wakeup }),

@@ -103,7 +103,7 @@ impl<S: Store> Machine<S> {
     /// Returns an error if the store fails, its system records are corrupt, or its feature level is
     /// unknown.
     pub fn open(store: S, initial: Applied) -> Result<Machine<S>, StoreError> {
-        Machine::open_knowing(Levels::KNOWN, store, initial)
+        Machine::open_with_levels(Levels::KNOWN, store, initial)
     }
 
     /// Like [`Machine::open`], but with an explicit range of supported feature levels.
@@ -111,7 +111,7 @@ impl<S: Store> Machine<S> {
     /// # Errors
     ///
     /// Like [`Machine::open`].
-    pub fn open_knowing(known: Levels, store: S, initial: Applied) -> Result<Machine<S>, StoreError> {
+    pub fn open_with_levels(known: Levels, store: S, initial: Applied) -> Result<Machine<S>, StoreError> {
         let applied = Applied::load(&store)?.unwrap_or(initial);
         known.check(applied.level)?;
         let members = Arc::new(Members::load(&store, &applied)?);
@@ -157,7 +157,7 @@ impl<S: Store> Machine<S> {
     ///
     /// Like [`Machine::open`]. The machine is unchanged.
     pub fn replace(&mut self, store: S) -> Result<S, StoreError> {
-        let before = mem::replace(self, Machine::open_knowing(self.known, store, Applied::default())?);
+        let before = mem::replace(self, Machine::open_with_levels(self.known, store, Applied::default())?);
         self.observer = before.observer;
         self.expired_keys = before.expired_keys;
         self.evicted_keys = before.evicted_keys;

@@ -14,7 +14,7 @@ fn levels(lowest: u32, highest: u32) -> Levels {
 /// The initial members are 1, 2 and 3.
 fn open(store: MemStore, level: u32, known: Levels) -> Result<Machine<MemStore>, StoreError> {
     let initial = Applied { conf_state: members(), level: FeatureLevel(level), ..Applied::default() };
-    Machine::open_knowing(known, store, initial)
+    Machine::open_with_levels(known, store, initial)
 }
 
 fn apply(machine: &mut Machine<MemStore>, change: Change) -> Result<Outcome, StoreError> {

@@ -143,14 +143,17 @@ fn a_missing_repeated_or_swapped_block_is_refused() {
         let mut missing = blocks.clone();
         missing.remove(at);
         let error = install(missing).unwrap_err();
-        assert!(matches!(error, SnapshotError::Disorder { .. } | SnapshotError::Truncated { .. }), "{error}");
+        assert!(
+            matches!(error, SnapshotError::OutOfOrder { .. } | SnapshotError::Truncated { .. }),
+            "{error}"
+        );
         let mut repeated = blocks.clone();
         repeated.insert(at, blocks[at].clone());
-        assert!(matches!(install(repeated), Err(SnapshotError::Disorder { .. })));
+        assert!(matches!(install(repeated), Err(SnapshotError::OutOfOrder { .. })));
         if at > 0 {
             let mut swapped = blocks.clone();
             swapped.swap(at - 1, at);
-            assert!(matches!(install(swapped), Err(SnapshotError::Disorder { .. })));
+            assert!(matches!(install(swapped), Err(SnapshotError::OutOfOrder { .. })));
         }
     }
 }

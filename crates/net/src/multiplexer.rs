@@ -3,7 +3,7 @@
 //! - Each stream has credit-based **flow control**, as in HTTP/2 (RFC 9113, section 5.2). The
 //!   receiver can always buffer incoming data, so a slow reader never blocks the connection.
 //! - The request windows of thousands of streams wouldn't fit into a server's memory, so each
-//!   stream has only a small *assured* part, and borrows the rest from a common **pool**.
+//!   stream has only a small *guaranteed* part, and borrows the rest from a common **pool**.
 //! - While the connection is congested, streams send one frame each in round-robin order. Short
 //!   writes skip the queue, so a large reply doesn't delay other streams.
 //! - Both sides remember the latest **shared** frames, and duplicates are sent as back-references.
@@ -106,7 +106,7 @@ struct State {
     consumed: usize,
     /// Bytes that this side may still send.
     credit: usize,
-    /// Sent bytes beyond the assured part, for which no credit has come back yet.
+    /// Sent bytes beyond the guaranteed part, for which no credit has come back yet.
     borrowed: usize,
     turn: Turn,
     /// Whether either side has sent [`Kind::Close`].
@@ -185,8 +185,8 @@ impl Multiplexer {
         let mut credit = stream.credit.saturating_sub(withheld);
         if self.pool.is_accepted && self.pool.used_bytes >= self.frame_bytes.pooled() {
             credit =
-                credit.saturating_sub(self.frame_bytes.window(Side::Server) - self.frame_bytes.assured());
-            // The server returns credit only after it has read the whole assured part.
+                credit.saturating_sub(self.frame_bytes.window(Side::Server) - self.frame_bytes.guaranteed());
+            // The server returns credit only after it has read the whole guaranteed part.
             length = length.min(credit.max(1));
         }
         let has_turn = stream.turn == Turn::Granted
@@ -256,7 +256,8 @@ impl Multiplexer {
         self.unread_bytes -= taken;
         stream.consumed += taken;
         let is_pooled = self.side == Side::Server && self.pool.is_accepted;
-        let due = if is_pooled { self.frame_bytes.assured() } else { self.frame_bytes.window(self.side) / 4 };
+        let due =
+            if is_pooled { self.frame_bytes.guaranteed() } else { self.frame_bytes.window(self.side) / 4 };
         if stream.consumed >= due {
             self.output.push(Header(Kind::Credit, id, mem::take(&mut stream.consumed)));
         }
@@ -436,7 +437,7 @@ impl Pool {
     /// Follows a change of a stream's credit.
     fn update(&mut self, stream: &mut State, side: Side, sizes: FrameBytes) {
         if side == Side::Proxy {
-            let borrowed = (sizes.window(Side::Server) - sizes.assured()).saturating_sub(stream.credit);
+            let borrowed = (sizes.window(Side::Server) - sizes.guaranteed()).saturating_sub(stream.credit);
             self.used_bytes = self.used_bytes - mem::replace(&mut stream.borrowed, borrowed) + borrowed;
         }
     }

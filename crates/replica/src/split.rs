@@ -18,5 +18,5 @@ mod throttle;
 
 pub(crate) use self::{
     coordinator::Coordinator,
-    new_server::{Decision, Duty, NewServer, Transition},
+    new_server::{Decision, NewServer, PeriodicWork, Transition},
 };

@@ -184,7 +184,7 @@ fn only_the_current_levels_revision_must_match() {
     let (levels, newest) = (settings[0].build.levels, settings[0].build.levels.highest);
     let at_level = |level| {
         let initial = Applied { level, ..Applied::initial([NodeId(1), NodeId(2)]) };
-        Machine::open_knowing(levels, MemStore::new(), initial).expect("an empty store").members().clone()
+        Machine::open_with_levels(levels, MemStore::new(), initial).expect("an empty store").members().clone()
     };
     let one = Member::start(&settings[0]);
     one.peers.set_members(&at_level(Levels::KNOWN.highest));

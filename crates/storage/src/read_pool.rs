@@ -24,8 +24,8 @@ pub const PARALLEL_READS_MAX: usize = 16;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Jobs that want one more thread, each with the number of its threads so far.
-static INVITATIONS: Mutex<VecDeque<(Arc<Job>, usize)>> = Mutex::new(VecDeque::new());
-static INVITED: Condvar = Condvar::new();
+static QUEUE: Mutex<VecDeque<(Arc<Job>, usize)>> = Mutex::new(VecDeque::new());
+static JOB_QUEUED: Condvar = Condvar::new();
 
 struct Job {
     read: Box<dyn Fn(usize) + Send + Sync>,
@@ -46,17 +46,17 @@ pub fn read_in_parallel<T: Send + Sync + 'static>(items: Vec<T>, read: impl Fn(&
         read: Box::new(move |number| read(&items[number])),
     });
     work(&job, 1);
-    INVITATIONS.lock().retain(|(invited, _)| !Arc::ptr_eq(invited, &job));
+    QUEUE.lock().retain(|(queued, _)| !Arc::ptr_eq(queued, &job));
     job.finished.wait_while(&mut job.unfinished.lock(), |unfinished| *unfinished > 0);
 }
 
 /// Reads items until none remain. `threads` counts the job's threads, including this one.
 fn work(job: &Arc<Job>, threads: usize) {
     if threads < PARALLEL_READS_MAX && job.next.load(Ordering::Relaxed) + 1 < job.len {
-        INVITATIONS.lock().push_back((job.clone(), threads));
-        if !INVITED.notify_one() {
+        QUEUE.lock().push_back((job.clone(), threads));
+        if !JOB_QUEUED.notify_one() {
             // If a thread can't start, the others do its share.
-            let _ = thread::Builder::new().name("pontoon-fetch".into()).spawn(accept_invitations);
+            let _ = thread::Builder::new().name("pontoon-fetch".into()).spawn(run_worker);
         }
     }
     loop {
@@ -73,12 +73,12 @@ fn work(job: &Arc<Job>, threads: usize) {
     }
 }
 
-fn accept_invitations() {
-    let mut invitations = INVITATIONS.lock();
+fn run_worker() {
+    let mut queue = QUEUE.lock();
     loop {
-        if let Some((job, threads)) = invitations.pop_front() {
-            MutexGuard::unlocked(&mut invitations, move || work(&job, threads + 1));
-        } else if INVITED.wait_for(&mut invitations, IDLE_TIME_MAX).timed_out() {
+        if let Some((job, threads)) = queue.pop_front() {
+            MutexGuard::unlocked(&mut queue, move || work(&job, threads + 1));
+        } else if JOB_QUEUED.wait_for(&mut queue, IDLE_TIME_MAX).timed_out() {
             return;
         }
     }

@@ -45,7 +45,7 @@ pub(super) fn run(shared: &Shared) {
     while shared.pause(POLL_INTERVAL) {
         let is_due = shared.progress.lock().wants_base(shared.base_interval.as_millis() as u64);
         let made = is_due.then(|| make_base(shared));
-        shared.progress.lock().witness.watch(None);
+        shared.progress.lock().history_check.watch(None);
         shared.progress.lock().is_base_failing = matches!(made, Some(Err(_)));
         match made {
             None => {}
@@ -71,14 +71,14 @@ pub(super) fn run(shared: &Shared) {
 
 fn make_base(shared: &Shared) -> Result<(), Failure> {
     let Some((timeline, _)) = shared.progress.lock().stored() else { return Ok(()) };
-    shared.progress.lock().witness.watch(Some(Index(0)..=Index(u64::MAX)));
+    shared.progress.lock().history_check.watch(Some(Index(0)..=Index(u64::MAX)));
     let spool = format!("--spool {}", shared.spool.display());
     let plain =
         Scratch::new(&shared.spool).map_err(|error| Failure::new(format_args!("{spool}: {error}")))?;
     let mut incoming =
         Incoming::begin(ask_all(shared.servers(), &shared.access), &shared.access, Freshness::Current)?;
     let entry = Index(incoming.entry.parse().map_err(Failure::new)?);
-    shared.progress.lock().witness.watch(Some(entry..=entry));
+    shared.progress.lock().history_check.watch(Some(entry..=entry));
     incoming.copy_to(&mut BufWriter::new(&plain.0), &spool)?;
     if let Some(warning) = incoming.warning() {
         warn!(warning, "the base backup comes from a suspect");
@@ -93,7 +93,7 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
             return Ok(());
         }
     }
-    if !shared.progress.lock().witness.has_seen(&base) {
+    if !shared.progress.lock().history_check.has_seen(&base) {
         return Err(Failure::new(format_args!(
             "the log of timeline {timeline} doesn't contain {}",
             base.last
@@ -140,7 +140,7 @@ fn keep_up(shared: &Shared, retained: &mut Option<Retention>) -> Result<(), Fail
 fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
     let Some((timeline, _)) = promised else { return false };
     let take = || ArchiveCheck::take(shared).inspect_err(|_| shared.progress.lock().on_listing_failed());
-    let Some(check) = shared.insist("listing the archive", take) else { return false };
+    let Some(check) = shared.retry("listing the archive", take) else { return false };
     if check.timeline > timeline || check.timeline == timeline && check.condition == Condition::Forked {
         shared.progress.lock().abandoned = Some(timeline);
         return false;

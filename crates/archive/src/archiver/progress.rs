@@ -36,13 +36,13 @@ pub(super) struct Progress {
     is_unlisted: bool,
     /// A timeline that the reader must leave.
     pub(super) abandoned: Option<Timeline>,
-    pub(super) witness: Witness,
+    pub(super) history_check: HistoryCheck,
 }
 
 /// Confirms that a base backup and the log, which arrive over different connections, belong to the
 /// same history.
 #[derive(Debug, Default)]
-pub(super) struct Witness {
+pub(super) struct HistoryCheck {
     /// The reader's last entry.
     last: Option<(Timeline, Moment)>,
     /// The possible log positions of the base backup in progress.
@@ -154,7 +154,7 @@ impl Progress {
     }
 }
 
-impl Witness {
+impl HistoryCheck {
     /// Starts recording the entries in `watched` as they are read, and discards any outside that
     /// range.
     pub(super) fn watch(&mut self, watched: Option<RangeInclusive<Index>>) {
@@ -224,13 +224,13 @@ mod tests {
     }
 
     #[test]
-    fn the_witness_rejects_a_base_from_another_history() {
-        let (mut witness, base) = (Witness::default(), object(Kind::Base, 1, 5));
-        witness.on_read(base.timeline, base.last);
-        witness.watch(Some(Index(0)..=Index(u64::MAX)));
-        witness.on_read(base.timeline, object(Kind::Log, 1, 6).last);
-        witness.watch(Some(Index(5)..=Index(5)));
-        assert!(witness.has_seen(&base));
-        assert!(!witness.has_seen(&Object { last: Moment { unix_ms: 1, ..base.last }, ..base }));
+    fn a_base_from_another_history_is_rejected() {
+        let (mut history_check, base) = (HistoryCheck::default(), object(Kind::Base, 1, 5));
+        history_check.on_read(base.timeline, base.last);
+        history_check.watch(Some(Index(0)..=Index(u64::MAX)));
+        history_check.on_read(base.timeline, object(Kind::Log, 1, 6).last);
+        history_check.watch(Some(Index(5)..=Index(5)));
+        assert!(history_check.has_seen(&base));
+        assert!(!history_check.has_seen(&Object { last: Moment { unix_ms: 1, ..base.last }, ..base }));
     }
 }

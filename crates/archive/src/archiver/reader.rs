@@ -173,8 +173,7 @@ impl Reader<'_> {
     /// their logs for the fastest.
     fn locate(&mut self, mut reason: Option<Break>) {
         self.cut();
-        let Some(check) = self.shared.insist("listing the archive", || ArchiveCheck::take(self.shared))
-        else {
+        let Some(check) = self.shared.retry("listing the archive", || ArchiveCheck::take(self.shared)) else {
             return;
         };
         let own = self.last().map(|last| last.index);
@@ -232,7 +231,7 @@ impl Reader<'_> {
         if let Some(check) = check {
             self.cutter = Cutter::new(last, SEGMENT_BYTES);
             self.cost = ReplayCost::default();
-            self.shared.progress.lock().witness.on_read(self.timeline, last);
+            self.shared.progress.lock().history_check.on_read(self.timeline, last);
             self.spool.add(Job::Start { check, last, anchor: stream.anchor });
         }
         let mut event = stream.next()?;
@@ -290,7 +289,7 @@ impl Reader<'_> {
             Event::Entries(entries) => {
                 for entry in entries {
                     let full = self.cutter.push(entry);
-                    self.shared.progress.lock().witness.on_read(self.timeline, self.cutter.last());
+                    self.shared.progress.lock().history_check.on_read(self.timeline, self.cutter.last());
                     self.add(full);
                 }
             }
@@ -304,7 +303,8 @@ impl Reader<'_> {
         if !self.spool.is_empty() {
             return;
         }
-        let (awaited, elapsed) = (self.shared.progress.lock().witness.awaited(), self.last_job.elapsed());
+        let (awaited, elapsed) =
+            (self.shared.progress.lock().history_check.awaited(), self.last_job.elapsed());
         let is_awaited =
             Some(self.cutter.last_cut().index) < awaited && awaited <= Some(self.cutter.last().index);
         // A timeline with only an end would look as if its objects were lost.
@@ -342,7 +342,7 @@ impl Reader<'_> {
             Object { replay_ms, ..Object::empty(Kind::Log, self.timeline, segment.first(), segment.last()) };
         let anchor = segment.entries().iter().rfind(|entry| !entry.data.is_empty()).map(|entry| entry.index);
         let bytes = compress(&segment.encode(&self.origin));
-        match self.shared.insist("writing to --spool", || self.shared.prepare(object, &bytes[..])) {
+        match self.shared.retry("writing to --spool", || self.shared.prepare(object, &bytes[..])) {
             Some((object, file)) => self.spool.add(Job::Segment(object, file, anchor)),
             // A later segment would leave a hole.
             None => self.spool.close(),

@@ -161,7 +161,7 @@ impl<'a> Archivers<'a> {
                 Ok(())
             };
         }
-        let found = shards::find(&self.servers.promising(), &self.access, deadline)?;
+        let found = shards::find(&self.servers.responsive_addresses(), &self.access, deadline)?;
         self.shards = found.len();
         let known = found.iter().flat_map(|shard| &shard.servers).chain(given);
         self.servers = ShardClient::new(known.cloned().collect(), self.access.clone());

@@ -22,7 +22,7 @@ const SETTLING: Duration = Duration::from_secs(10);
 impl Split {
     /// Whether the cluster was archived before the split, and no timeline begins there yet.
     pub(super) fn is_due(self, shared: &Shared) -> bool {
-        let bases = shared.insist("listing the archive", || shared.archive.objects(Kind::Base, None));
+        let bases = shared.retry("listing the archive", || shared.archive.objects(Kind::Base, None));
         if bases.iter().flatten().any(|base| (base.first.index, base.last.clock()) == (self.cut, self.clock))
         {
             return false;
@@ -72,7 +72,7 @@ impl Split {
 /// The bases and segments of a shard, from the last base before a target on.
 fn objects(shared: &Shared, shard: ShardId, target: Target) -> Vec<Object> {
     let listing =
-        shared.insist("listing the archive", || shared.archive.sibling(shard).list(target, |_| true));
+        shared.retry("listing the archive", || shared.archive.sibling(shard).list(target, |_| true));
     let timelines = listing.unwrap_or_default().timelines(|_| true);
     timelines.iter().flat_map(|(_, catalog)| catalog.contents()).copied().collect()
 }

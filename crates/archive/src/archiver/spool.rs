@@ -68,7 +68,7 @@ impl Spool {
 
 /// Performs the jobs in order, until the archiver stops.
 pub(super) fn upload(shared: &Shared, jobs: &Receiver<Job>) -> Option<()> {
-    let empty = shared.insist("writing to --spool", || Scratch::new(&shared.spool))?;
+    let empty = shared.retry("writing to --spool", || Scratch::new(&shared.spool))?;
     // The stored ends of the current timeline.
     let mut ends = Vec::new();
     for job in jobs {

@@ -74,7 +74,7 @@ pub enum Fit {
 
 /// A point in the log where the cluster clock passed the target time.
 #[derive(Clone, Copy)]
-struct Passage {
+struct Crossing {
     /// The final entry to apply lies in `certain..=last`.
     certain: Index,
     last: Index,
@@ -202,7 +202,7 @@ impl Catalog {
     /// Whether a target is between the oldest base and the end.
     pub fn covers(&self, target: Target) -> bool {
         match self.locate(target) {
-            Ok(passage) => passage.fit != Fit::AfterEnd,
+            Ok(crossing) => crossing.fit != Fit::AfterEnd,
             Err(refusal) => matches!(refusal, Refusal::Ambiguous(_)),
         }
     }
@@ -214,7 +214,7 @@ impl Catalog {
     /// Fails if the target has no preceding base backup, is ambiguous, or lies beyond a gap or
     /// fork.
     pub fn plan(&self, target: Target) -> Result<Plan, Refusal> {
-        let Passage { certain, last, fit } = self.locate(target)?;
+        let Crossing { certain, last, fit } = self.locate(target)?;
         let base = self.bases.iter().rfind(|base| base.last.index <= certain).ok_or(Refusal::NoBase)?;
         let until_ms = if let Target::Until(unix_ms) = target { unix_ms } else { u64::MAX };
         Ok(Plan { certain, until_ms, fit, ..self.plan_from(base, last)? })
@@ -251,20 +251,20 @@ impl Catalog {
         windows.map(|window| self.gap_after(window.last)).collect()
     }
 
-    fn locate(&self, target: Target) -> Result<Passage, Refusal> {
+    fn locate(&self, target: Target) -> Result<Crossing, Refusal> {
         let (oldest, newest) = (self.bases.first().ok_or(Refusal::NoBase)?.last, self.newest());
-        let at = |last, fit| Ok(Passage { certain: last, last, fit });
+        let at = |last, fit| Ok(Crossing { certain: last, last, fit });
         match target {
             Target::Before(index) if index <= oldest.index => Err(Refusal::TooOld(oldest)),
             Target::Before(index) if index.0 <= newest.0 + 1 => at(Index(index.0 - 1), Fit::Exact),
             Target::Before(_) | Target::Newest => at(newest, Fit::AfterEnd),
             Target::Until(unix_ms) => {
-                let mut passages = self.passages(unix_ms, oldest.index);
-                // A clock is only set back if it was wrong, so the last passage is the true one.
+                let mut crossings = self.crossings(unix_ms, oldest.index);
+                // A clock is only set back if it was wrong, so the last crossing is the true one.
                 // An earlier one counts only if entries show that the time has occurred there.
-                let last = passages.pop().ok_or(Refusal::TooOld(oldest))?;
-                passages.retain(|passage| passage.fit == Fit::Exact);
-                match (&passages[..], last.fit) {
+                let last = crossings.pop().ok_or(Refusal::TooOld(oldest))?;
+                crossings.retain(|crossing| crossing.fit == Fit::Exact);
+                match (&crossings[..], last.fit) {
                     ([], _) => Ok(last),
                     (&[only], Fit::Skipped | Fit::AfterEnd) => Ok(only),
                     ([earlier, ..], _) => Err(Refusal::Ambiguous(earlier.certain)),
@@ -273,9 +273,9 @@ impl Catalog {
         }
     }
 
-    fn passages(&self, unix_ms: u64, oldest: Index) -> Vec<Passage> {
+    fn crossings(&self, unix_ms: u64, oldest: Index) -> Vec<Crossing> {
         let moments = &self.moments[self.moments.partition_point(|moment| moment.index < oldest)..];
-        let mut passages = Vec::new();
+        let mut crossings = Vec::new();
         for (before, after) in moments.iter().zip(&moments[1..]) {
             // The later entry may correct the time. Until then, the earlier offset holds.
             let pause_ms = after.clock().0.saturating_sub(before.clock().0);
@@ -287,7 +287,7 @@ impl Catalog {
                 Some(_) if unix_ms < after.unix_ms => Fit::Skipped,
                 _ => continue,
             };
-            passages.push(Passage { certain: before.index, last, fit });
+            crossings.push(Crossing { certain: before.index, last, fit });
         }
         if let Some(last) = moments.last().filter(|last| last.unix_ms <= unix_ms) {
             let fit = match self.end_ms() {
@@ -295,9 +295,9 @@ impl Catalog {
                 end_ms if end_ms - last.unix_ms > PAUSE_MS_MAX => Fit::InPause,
                 _ => Fit::Exact,
             };
-            passages.push(Passage { certain: last.index, last: self.newest(), fit });
+            crossings.push(Crossing { certain: last.index, last: self.newest(), fit });
         }
-        passages
+        crossings
     }
 
     /// Returns the highest index in any object name. An end marker can reveal missing trailing

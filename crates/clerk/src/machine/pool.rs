@@ -23,7 +23,7 @@ use pontoon_resp::{
 use self::{
     identity::Identity,
     members::MemberList,
-    server::{Listing, Pending, Question, Ready, Server, ServerState},
+    server::{Listing, Pending, Ready, RequestKind, Server, ServerState},
     visits::Visits,
 };
 use super::{ConnectionId, Disposition, Input, Output, WireRequest, backoff::Backoff};
@@ -158,7 +158,7 @@ impl<T: Copy + PartialEq> Pool<T> {
             }
         }
         self.ask_for_members();
-        self.send_question_for_shards();
+        self.send_shards_request();
     }
 
     /// The connections that are ready and not silent, the preferred one first.
@@ -186,7 +186,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     ///
     /// Panics if the connection isn't ready.
     pub fn send(&mut self, connection: ConnectionId, id: T, request: WireRequest) {
-        self.transmit(connection, Question::Owners(id), request);
+        self.transmit(connection, RequestKind::Owners(id), request);
     }
 
     /// Whether request `id` is outstanding on `connection`, or on any connection if that is `None`.
@@ -261,12 +261,12 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.servers.iter().position(|server| server.connection() == Some(connection))
     }
 
-    fn transmit(&mut self, connection: ConnectionId, question: Question<T>, request: WireRequest) {
+    fn transmit(&mut self, connection: ConnectionId, kind: RequestKind<T>, request: WireRequest) {
         let state = self.position(connection).map(|at| &mut self.servers[at].state);
         let Some(ServerState::Ready(ready)) = state else {
             panic!("connection {} isn't ready", connection.0)
         };
-        ready.pending.push_back(Pending { question, sent_at: self.now });
+        ready.pending.push_back(Pending { kind, sent_at: self.now });
         self.outputs.push(Output::Send { connection, request });
     }
 
@@ -283,12 +283,12 @@ impl<T: Copy + PartialEq> Pool<T> {
             ServerState::Identified { .. } | ServerState::Down { .. } => None,
         };
         match pending {
-            Some(Pending { question: Question::Owners(request), sent_at }) => {
+            Some(Pending { kind: RequestKind::Owners(request), sent_at }) => {
                 server.failures = 0;
                 self.events.push_back(Event::Reply { connection, request, sent_at, value });
             }
-            Some(Pending { question: Question::Members, .. }) => self.on_members(&value),
-            Some(Pending { question: Question::Shards, .. }) => self.on_shards(value),
+            Some(Pending { kind: RequestKind::Members, .. }) => self.on_members(&value),
+            Some(Pending { kind: RequestKind::Shards, .. }) => self.on_shards(value),
             None => self.disconnect(at, "the server sent an unsolicited reply".to_string()),
         }
     }

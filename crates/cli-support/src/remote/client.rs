@@ -111,7 +111,7 @@ impl ShardClient {
     pub fn preferring(prefer: Prefer, rows: &[Row], access: Access) -> ShardClient {
         let suspects = suspects(rows).unwrap_or_default();
         let mut rows: Vec<&Row> = rows.iter().collect();
-        rows.sort_by_key(|(_, info)| Reverse(info.as_ref().ok().map(|info| prefer.merit(info, suspects))));
+        rows.sort_by_key(|(_, info)| Reverse(info.as_ref().ok().map(|info| prefer.rank(info, suspects))));
         let addresses = rows.into_iter().map(|(server, _)| server.clone()).collect();
         ShardClient { addresses, ..ShardClient::new(Vec::new(), access) }
     }
@@ -132,7 +132,7 @@ impl ShardClient {
     }
 
     /// The addresses that didn't fail in the latest round.
-    pub fn promising(&self) -> Vec<String> {
+    pub fn responsive_addresses(&self) -> Vec<String> {
         self.addresses.iter().filter(|address| !self.failed.contains(*address)).cloned().collect()
     }
 
@@ -294,7 +294,7 @@ impl ShardClient {
 
 impl Prefer {
     /// Sort key of a server. The greatest is tried first.
-    fn merit(self, info: &ServerStatus, suspects: &[u64]) -> impl Ord + use<> {
+    fn rank(self, info: &ServerStatus, suspects: &[u64]) -> impl Ord + use<> {
         let (has_role, has_leader) = match self {
             Prefer::Leader => (info.role == Role::Leader, info.leader.is_some()),
             Prefer::Follower => (info.role == Role::Follower, info.leader.is_some()),

@@ -108,7 +108,7 @@ impl Watch {
         let awaited = || members.iter().filter(|member| member.role != MemberRole::Standby);
         let mut servers: Vec<String> = awaited().map(|member| member.client.clone()).collect();
         let aliases: Vec<_> =
-            self.client.promising().into_iter().filter(|given| !servers.contains(given)).collect();
+            self.client.responsive_addresses().into_iter().filter(|given| !servers.contains(given)).collect();
         servers.extend(aliases);
         let rows = ask_all(servers, access);
         if let Some(conflict) = status::conflict(&rows) {

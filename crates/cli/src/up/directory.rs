@@ -147,7 +147,7 @@ fn shard_id(first: u16) -> ShardId {
 
 /// How a server becomes a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Entrance {
+pub enum StartMode {
     /// The server is one of the cluster's initial members, which have the numbers 1 to
     /// `initial_members`.
     InitialMember { initial_members: u16 },
@@ -217,16 +217,16 @@ impl Directory {
 
     /// Decides how a server starts. A server that has lost its data must not start as an initial
     /// member again, because it has forgotten its votes.
-    pub fn entrance(&mut self, node: u64) -> Result<Entrance, DirectoryError> {
+    pub fn start_mode(&mut self, node: u64) -> Result<StartMode, DirectoryError> {
         let initial_members = self.cluster.initial_members;
         let has_lost_data = self.cluster.started.contains(&node) && !self.has_data(node);
         if (node > u64::from(initial_members) || has_lost_data) && self.cluster.joined.insert(node) {
             save(&self.dir, &self.cluster)?;
         }
         Ok(match self.cluster.joined.contains(&node) {
-            true if self.cluster.shards.is_empty() => Entrance::Joins,
-            true => Entrance::JoinsShard(self.shard_of(node)),
-            false => Entrance::InitialMember { initial_members },
+            true if self.cluster.shards.is_empty() => StartMode::Joins,
+            true => StartMode::JoinsShard(self.shard_of(node)),
+            false => StartMode::InitialMember { initial_members },
         })
     }
 
@@ -410,22 +410,25 @@ mod tests {
     #[test]
     fn a_server_that_lost_its_data_rejoins_the_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let initial_member = Entrance::InitialMember { initial_members: 3 };
+        let initial_member = StartMode::InitialMember { initial_members: 3 };
         let create_data = |node: u64| {
             let data = dir.path().join(format!("server-{node}"));
             fs::create_dir(&data).unwrap();
             fs::write(data.join("identity"), "").unwrap();
         };
         let mut directory = Directory::open(dir.path(), 3, 1).unwrap();
-        assert_eq!(directory.entrance(3).unwrap(), initial_member, "a first start needs no data");
+        assert_eq!(directory.start_mode(3).unwrap(), initial_member, "a first start needs no data");
         (1..=3).for_each(create_data);
         (1..=3).for_each(|node| directory.mark_started(node).unwrap());
         fs::remove_dir_all(dir.path().join("server-3")).unwrap();
-        assert_eq!([2, 3].map(|node| directory.entrance(node).unwrap()), [initial_member, Entrance::Joins]);
+        assert_eq!(
+            [2, 3].map(|node| directory.start_mode(node).unwrap()),
+            [initial_member, StartMode::Joins]
+        );
         create_data(3);
         drop(directory);
         let mut directory = Directory::open(dir.path(), 3, 1).unwrap();
-        assert_eq!(directory.entrance(3).unwrap(), Entrance::Joins, "it has another id now");
+        assert_eq!(directory.start_mode(3).unwrap(), StartMode::Joins, "it has another id now");
         drop(directory);
         (1..=3).for_each(|node| fs::remove_dir_all(dir.path().join(format!("server-{node}"))).unwrap());
         assert!(
@@ -439,8 +442,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(Directory::open(dir.path(), 3, 1).unwrap());
         let mut directory = Directory::open(dir.path(), 5, 1).unwrap();
-        assert_eq!(directory.entrance(3).unwrap(), Entrance::InitialMember { initial_members: 3 });
-        assert_eq!(directory.entrance(4).unwrap(), Entrance::Joins);
+        assert_eq!(directory.start_mode(3).unwrap(), StartMode::InitialMember { initial_members: 3 });
+        assert_eq!(directory.start_mode(4).unwrap(), StartMode::Joins);
         drop(directory);
         assert!(matches!(Directory::open(dir.path(), 3, 1), Err(DirectoryError::TooFew { found: 5, .. })));
     }

@@ -14,7 +14,7 @@ use pontoon_cli_support::args::SERVERS_DEFAULT;
 use pontoon_resp::cluster::ShardId;
 use pontoon_server::Settings;
 
-use super::directory::Entrance;
+use super::directory::StartMode;
 use crate::args::{self, Cli, UpArgs};
 
 /// The layout of a cluster. Server `n` has the ports `port + n - 1` and `peer_port + n - 1`, and
@@ -63,7 +63,7 @@ impl Plan {
             let error = "after `--`: --password-file is an option of `up` itself: pontoon up --password-file FILE -- ...";
             return Err(error.to_string());
         }
-        let example = plan.serve_args(1, "local", Path::new("secret"), Entrance::Joins);
+        let example = plan.serve_args(1, "local", Path::new("secret"), StartMode::Joins);
         let line = [OsString::from("pontoon")].into_iter().chain(example);
         let parsed = Cli::try_parse_from(line)
             .map_err(|error| format!("after `--`: {}", args::usage_error(&error)))?;
@@ -138,7 +138,7 @@ impl Plan {
         node: u64,
         cluster_name: &str,
         secret_file: &Path,
-        entrance: Entrance,
+        start_mode: StartMode,
     ) -> Vec<OsString> {
         let peer = |node| format!("127.0.0.1:{}", self.peer_port + offset(node));
         let mut args: Vec<OsString> = ["serve", "--stop-on-stdin-eof"].map(OsString::from).into();
@@ -153,8 +153,8 @@ impl Plan {
             let bytes = Settings::memory_bytes_default(self.size.into());
             settings.push(("--memory-bytes", bytes.to_string().into()));
         }
-        match entrance {
-            Entrance::InitialMember { initial_members } => {
+        match start_mode {
+            StartMode::InitialMember { initial_members } => {
                 let members = (1..=u64::from(initial_members)).map(|node| format!("{node}={}", peer(node)));
                 settings.extend([
                     ("--id", node.to_string().into()),
@@ -162,12 +162,12 @@ impl Plan {
                     ("--cluster-name", cluster_name.into()),
                 ]);
             }
-            Entrance::Joins | Entrance::JoinsShard(_) => {
+            StartMode::Joins | StartMode::JoinsShard(_) => {
                 let others: Vec<String> = self.ids().filter(|other| *other != node).map(peer).collect();
                 settings.push(("--join", others.join(",").into()));
             }
         }
-        if let Entrance::JoinsShard(shard) = entrance {
+        if let StartMode::JoinsShard(shard) = start_mode {
             settings.push(("--shard", shard.to_string().into()));
             args.extend((shard != ShardId::default()).then(|| "--for-split".into()));
         }
@@ -218,19 +218,19 @@ mod tests {
         assert_eq!(plan.address(3), "127.0.0.1:7103");
         assert_eq!(plan.majority(), 2);
         assert!(plan.client_options().ends_with("--servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"));
-        let args = |entrance| plan.serve_args(2, "c", Path::new("s"), entrance);
-        let initial_member = args(Entrance::InitialMember { initial_members: 3 });
+        let args = |start_mode| plan.serve_args(2, "c", Path::new("s"), start_mode);
+        let initial_member = args(StartMode::InitialMember { initial_members: 3 });
         assert!(
             initial_member.contains(&"1=127.0.0.1:8101,2=127.0.0.1:8102,3=127.0.0.1:8103".into()),
             "{initial_member:?}"
         );
-        assert!(args(Entrance::Joins).contains(&"127.0.0.1:8101,127.0.0.1:8103".into()));
+        assert!(args(StartMode::Joins).contains(&"127.0.0.1:8101,127.0.0.1:8103".into()));
     }
 
     #[test]
     fn servers_share_the_memory_unless_the_user_sets_it() {
         let memory = |line| {
-            let args = plan(line).unwrap().serve_args(1, "c", Path::new("s"), Entrance::Joins);
+            let args = plan(line).unwrap().serve_args(1, "c", Path::new("s"), StartMode::Joins);
             args.windows(2)
                 .filter(|pair| pair[0] == "--memory-bytes")
                 .map(|pair| pair[1].clone())

@@ -120,8 +120,8 @@ enum State {
 
 /// The command line of a server. It depends on whether the server still has its data.
 fn serve_args(node: u64, plan: &Plan, directory: &mut Directory) -> io::Result<Vec<OsString>> {
-    let entrance = directory.entrance(node).map_err(io::Error::other)?;
-    Ok(plan.serve_args(node, directory.cluster_name(), &directory.secret_file(), entrance))
+    let start_mode = directory.start_mode(node).map_err(io::Error::other)?;
+    Ok(plan.serve_args(node, directory.cluster_name(), &directory.secret_file(), start_mode))
 }
 
 impl Supervisor {

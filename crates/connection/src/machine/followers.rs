@@ -73,10 +73,10 @@ impl<S> Followers<S> {
     }
 
     /// Removes the last follower, if it's a task that hasn't begun.
-    pub(super) fn take_unbegun(&mut self) -> Option<Box<Running<S>>> {
-        let is_unbegun =
+    pub(super) fn take_unstarted(&mut self) -> Option<Box<Running<S>>> {
+        let is_unstarted =
             |last: &mut Follower<S>| matches!(last, Follower::Task(running) if !running.has_begun);
-        let last = self.queue.pop_back_if(is_unbegun)?;
+        let last = self.queue.pop_back_if(is_unstarted)?;
         self.bytes -= last.bytes();
         if let Follower::Task(running) = last { Some(running) } else { None }
     }

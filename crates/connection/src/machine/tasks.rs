@@ -41,7 +41,7 @@ impl<S> ConnectionMachine<S> {
     }
 
     pub(super) fn advance_tasks(&mut self, may_begin: bool, host: &mut impl Host<State = S>, now: Instant) {
-        if let Some(mut newest) = self.followers.take_unbegun() {
+        if let Some(mut newest) = self.followers.take_unstarted() {
             self.begin(&mut newest, host, now);
             self.followers.push(Follower::Task(newest));
         }

@@ -143,7 +143,7 @@ pub fn members_after(
             true
         })?;
     }
-    let mut machine = Machine::open_knowing(known, MemStore::from_pairs(records)?, applied.clone())?;
+    let mut machine = Machine::open_with_levels(known, MemStore::from_pairs(records)?, applied.clone())?;
     for entry in entries {
         let mut entry = entry.clone();
         if !entry.is_membership() && !entry.data.is_empty() {

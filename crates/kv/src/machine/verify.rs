@@ -82,9 +82,9 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
         owners.add(chunked.id, 0..chunked.count(), Some(chunked));
     }
     check_subscriptions(reader, &mut owners)?;
-    let (mut by_key, mut census) = (BTreeMap::new(), Census::new(reader, databases)?);
+    let (mut by_key, mut recount) = (BTreeMap::new(), Recount::new(reader, databases)?);
     scan_heads(reader, |key, head, tail| {
-        census.add(key, &user_key(key, tail), head);
+        recount.add(key, &user_key(key, tail), head);
         let is_late = head
             .value
             .reaped_from()
@@ -118,7 +118,7 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
     let index = check_indexes(reader, &applied, &databases, &mut owners)?;
     let by_value = owners.check(reader)?;
     let leftover = expiry_keys.first().map(|_| "an expiry record belongs to no key".to_owned());
-    let mut findings = Findings { leftover: census.check(reader)?.or(leftover), index, keys: Vec::new() };
+    let mut findings = Findings { leftover: recount.check(reader)?.or(leftover), index, keys: Vec::new() };
     if by_key.is_empty() && by_value.is_empty() {
         return Ok(findings);
     }
@@ -196,7 +196,7 @@ fn scan_heads(
 }
 
 /// Recomputes the key counts and looks for keys that belong to other shards.
-struct Census {
+struct Recount {
     databases: Databases,
     lost: Vec<LostSlots>,
     counts: [Counts; Database::COUNT as usize],
@@ -204,9 +204,9 @@ struct Census {
     has_stray_key: bool,
 }
 
-impl Census {
-    fn new(reader: &dyn Reader, databases: Databases) -> Result<Census, StoreError> {
-        Ok(Census {
+impl Recount {
+    fn new(reader: &dyn Reader, databases: Databases) -> Result<Recount, StoreError> {
+        Ok(Recount {
             databases,
             lost: LostSlots::load_all(reader)?,
             counts: Default::default(),

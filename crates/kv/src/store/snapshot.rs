@@ -114,7 +114,7 @@ pub enum SnapshotError {
     },
     /// Blocks or keys are out of order.
     #[error("the snapshot is out of order at block {block}: {how}")]
-    Disorder {
+    OutOfOrder {
         /// The block number, starting at 0.
         block: u32,
         /// A description of the problem.
@@ -258,7 +258,7 @@ impl SnapshotReader {
             (PAIRS | COMPRESSED_PAIRS, Stage::Pairs) => self.on_pairs(kind, payload)?,
             (END, Stage::Pairs) => self.on_end(payload)?,
             (HEADER | PAIRS | COMPRESSED_PAIRS | END, _) => {
-                return Err(self.disorder("unexpected block type"));
+                return Err(self.out_of_order("unexpected block type"));
             }
             _ => return Err(self.corrupt("its kind is unknown")),
         };
@@ -296,7 +296,7 @@ impl SnapshotReader {
             return Err(self.corrupt("its length does not match"));
         }
         if checked[1..5] != self.number.to_le_bytes() {
-            return Err(self.disorder("unexpected block number"));
+            return Err(self.out_of_order("unexpected block number"));
         }
         Ok((block[0], block.slice(FRAME_BYTES..FRAME_BYTES + len)))
     }
@@ -319,7 +319,7 @@ impl SnapshotReader {
             if self.hash.pairs == 0 {
                 self.check_label(key, value)?;
             } else if *key <= self.last {
-                return Err(self.disorder("its keys are not in ascending order"));
+                return Err(self.out_of_order("its keys are not in ascending order"));
             }
             self.hash.pair(key, value);
             self.last.clone_from(key);
@@ -360,8 +360,8 @@ impl SnapshotReader {
         SnapshotError::Corrupt { block: self.number, how }
     }
 
-    fn disorder(&self, how: &'static str) -> SnapshotError {
-        SnapshotError::Disorder { block: self.number, how }
+    fn out_of_order(&self, how: &'static str) -> SnapshotError {
+        SnapshotError::OutOfOrder { block: self.number, how }
     }
 
     fn unreadable(&self, error: DecodeError) -> SnapshotError {

@@ -19,11 +19,11 @@ impl FrameBytes {
     }
 
     /// The part of its window that a stream can always use for requests: by default 16 KiB.
-    pub(super) fn assured(self) -> usize {
+    pub(super) fn guaranteed(self) -> usize {
         self.0.div_ceil(2)
     }
 
-    /// The unread requests of all streams, beyond their assured parts: by default 2 MiB.
+    /// The unread requests of all streams, beyond their guaranteed parts: by default 2 MiB.
     pub(super) fn pooled(self) -> usize {
         self.0 * 64
     }

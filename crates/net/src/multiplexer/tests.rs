@@ -230,7 +230,7 @@ fn unread_uploads_share_a_pool_and_starve_no_stream() {
     let (mut server, mut proxy) = connected(100);
     pass(&mut server, &mut proxy);
     flood(&mut proxy, &mut server, 100);
-    assert!(server.unread_bytes() <= FRAME.pooled() + FRAME.0 + 100 * FRAME.assured());
+    assert!(server.unread_bytes() <= FRAME.pooled() + FRAME.0 + 100 * FRAME.guaranteed());
     for _ in 0..100 {
         assert!(matches!(server.poll_read(99, Waker::noop(), BytesMut::clear), Poll::Ready(Ok(1..))));
         pass(&mut server, &mut proxy);

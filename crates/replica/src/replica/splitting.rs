@@ -9,7 +9,7 @@ use crate::{
     apply_lag::ApplyLag,
     convert,
     io::{Output, Persist},
-    split::{Decision, Duty, NewServer, Transition},
+    split::{Decision, NewServer, PeriodicWork, Transition},
 };
 
 impl Replica {
@@ -51,11 +51,11 @@ impl Replica {
         }
         let has_leader = self.leader().is_some();
         match self.new_server.on_tick(has_leader, self.config.election_ticks.into(), self.now) {
-            Some(Duty::Campaign) => self.begin_first_election(),
-            Some(Duty::Gossip) if NewServer::split_of(self.config.node, &self.members).is_some() => {
+            Some(PeriodicWork::Campaign) => self.begin_first_election(),
+            Some(PeriodicWork::Gossip) if NewServer::split_of(self.config.node, &self.members).is_some() => {
                 self.gossip_to_members(|_| true);
             }
-            Some(Duty::Gossip) | None => {}
+            Some(PeriodicWork::Gossip) | None => {}
         }
     }
 

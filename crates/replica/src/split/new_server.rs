@@ -54,7 +54,7 @@ pub(crate) enum Decision {
 }
 
 /// Periodic work that the replica does for a new server.
-pub(crate) enum Duty {
+pub(crate) enum PeriodicWork {
     /// Report progress to the shard's other members.
     Gossip,
     /// Start the child's first election.
@@ -113,15 +113,22 @@ impl NewServer {
         }
     }
 
-    pub(crate) fn on_tick(&mut self, has_leader: bool, election_ticks: u64, now: u64) -> Option<Duty> {
+    pub(crate) fn on_tick(
+        &mut self,
+        has_leader: bool,
+        election_ticks: u64,
+        now: u64,
+    ) -> Option<PeriodicWork> {
         match self.stage {
-            Stage::Following => now.is_multiple_of(GOSSIP_TICKS).then_some(Duty::Gossip),
+            Stage::Following => now.is_multiple_of(GOSSIP_TICKS).then_some(PeriodicWork::Gossip),
             // The parent decides within seconds, unless it has no quorum.
             Stage::Stopped { since, .. } => {
                 let is_due = now - since <= 8 * election_ticks || now.is_multiple_of(election_ticks);
-                is_due.then_some(Duty::Gossip)
+                is_due.then_some(PeriodicWork::Gossip)
             }
-            Stage::Electing(since) if !has_leader && now - since <= election_ticks => Some(Duty::Campaign),
+            Stage::Electing(since) if !has_leader && now - since <= election_ticks => {
+                Some(PeriodicWork::Campaign)
+            }
             Stage::Electing(_) => {
                 self.stage = Stage::Following;
                 None

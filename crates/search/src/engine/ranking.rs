@@ -10,7 +10,7 @@ use super::{
     cursor::{END, ListCursor},
     distance::document_matches,
     frequency::SampleSize,
-    score::{half_frequency, rarity, term_score},
+    score::{half_frequency, idf, term_score},
 };
 use crate::{Error, FieldKind, Meter, Node, Result, Statistics, list, posting::split_word_value};
 
@@ -34,7 +34,7 @@ struct List {
     cursor: ListCursor,
     /// The field's weight. `None` for a tag, which counts once.
     weight: Option<f64>,
-    rarity: f64,
+    idf: f64,
 }
 
 /// A node of the query, with the positions of its own lists and those of its descendants.
@@ -139,11 +139,11 @@ impl<'q> Ranker<'q> {
         match (formula.node, self.hits_of(formula)) {
             (Node::Term(_), hits @ [(first, _), ..]) => {
                 let frequency = hits.iter().map(|(_, frequency)| frequency).sum();
-                score = term_score(self.lists[*first].rarity, frequency, half);
+                score = term_score(self.lists[*first].idf, frequency, half);
             }
             (Node::Pattern(_), hits) => {
                 for (position, frequency) in hits {
-                    score += term_score(self.lists[*position].rarity, *frequency, half);
+                    score += term_score(self.lists[*position].idf, *frequency, half);
                 }
             }
             (Node::Weighted(weight, _), _) => {
@@ -203,13 +203,13 @@ impl<'q> Formula<'q> {
             let cursors =
                 term.iter().map(|name| ListCursor::open(context, name)).collect::<Result<Vec<_>>>()?;
             let lengths = Vec::from_iter(cursors.iter().map(|cursor| cursor.len));
-            let rarity = rarity(context, statistics, sample_size, term, &lengths)?;
+            let idf = idf(context, statistics, sample_size, term, &lengths)?;
             for (name, cursor) in term.iter().zip(cursors) {
                 let weight = match context.schema.fields[list::field(name)].kind {
                     FieldKind::Text { weight, .. } => Some(weight),
                     _ => None,
                 };
-                lists.push(List { cursor, weight, rarity });
+                lists.push(List { cursor, weight, idf });
             }
         }
         let children = scored_children(node)

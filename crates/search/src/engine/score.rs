@@ -21,8 +21,8 @@ pub(super) struct Scorer<'q> {
     query: &'q Node,
     statistics: Statistics,
     sample_size: SampleSize<'q>,
-    /// The [`rarity`] of each term so far, by its lists.
-    rarities: BTreeMap<Vec<Vec<u8>>, f64>,
+    /// The [`idf`] of each term so far, by its lists.
+    idfs: BTreeMap<Vec<Vec<u8>>, f64>,
     pub(super) ranker: Option<Ranker<'q>>,
 }
 
@@ -37,7 +37,7 @@ impl<'q> Scorer<'q> {
             query,
             statistics: context.index.statistics()?,
             sample_size: SampleSize::new(query, keys),
-            rarities: BTreeMap::new(),
+            idfs: BTreeMap::new(),
             ranker: None,
         }))
     }
@@ -107,19 +107,19 @@ impl<'q> Scorer<'q> {
             return Ok(0.0);
         }
         context.spend(4 * lists.len() as u64)?;
-        if !self.rarities.contains_key(lists) {
+        if !self.idfs.contains_key(lists) {
             context.hold(lists.iter().map(|name| 96 + name.len()).sum())?;
             let lengths = lists.iter().map(|name| context.list_len(name)).collect::<Result<Vec<_>>>()?;
-            let rarity = rarity(context, self.statistics, &mut self.sample_size, lists, &lengths)?;
-            self.rarities.insert(lists.to_vec(), rarity);
+            let idf = idf(context, self.statistics, &mut self.sample_size, lists, &lengths)?;
+            self.idfs.insert(lists.to_vec(), idf);
         }
         let half_frequency = half_frequency(self.statistics, length.into());
-        Ok(term_score(self.rarities[lists], frequency, half_frequency))
+        Ok(term_score(self.idfs[lists], frequency, half_frequency))
     }
 }
 
 /// Returns the inverse document frequency of a term whose lists have these names and lengths.
-pub(super) fn rarity(
+pub(super) fn idf(
     context: &mut Context,
     statistics: Statistics,
     sample_size: &mut SampleSize,
@@ -137,8 +137,8 @@ pub(super) fn half_frequency(statistics: Statistics, length: u64) -> f64 {
     K1 * (1.0 - B + B * relative_length)
 }
 
-pub(super) fn term_score(rarity: f64, frequency: f64, half_frequency: f64) -> f64 {
-    if frequency == 0.0 { 0.0 } else { rarity * frequency * (K1 + 1.0) / (frequency + half_frequency) }
+pub(super) fn term_score(idf: f64, frequency: f64, half_frequency: f64) -> f64 {
+    if frequency == 0.0 { 0.0 } else { idf * frequency * (K1 + 1.0) / (frequency + half_frequency) }
 }
 
 /// Huge weights can produce a NaN, whose bits vary by CPU and must not reach a reply.

@@ -379,9 +379,9 @@ impl<'a> Connection<'a> {
     fn may_read_ahead(&self, next: Next) -> bool {
         match &self.machine {
             _ if self.input.has_ended => false,
-            _ if next == Next::Messages => self.memory.is_ample(),
+            _ if next == Next::Messages => self.memory.has_headroom(),
             machine if machine.is_blocked() => self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX,
-            machine => machine.is_stalled() && !machine.is_closing() && self.memory.is_ample(),
+            machine => machine.is_stalled() && !machine.is_closing() && self.memory.has_headroom(),
         }
     }
 

@@ -399,7 +399,7 @@ impl Share<'_> {
     }
 
     /// Whether the buffers take less than half of the share, so that connections may read ahead.
-    pub(crate) fn is_ample(&self) -> bool {
+    pub(crate) fn has_headroom(&self) -> bool {
         self.memory.total.get().buffers < self.memory.buffer_bytes_max() / 2
     }
 

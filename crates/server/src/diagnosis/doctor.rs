@@ -84,7 +84,7 @@ impl Case<'_> {
             found.extend(certificates::expiring_of_proxy(latest));
             found.extend(certificates::failed_reload_of_proxy(latest));
             for &server in latest.members.keys() {
-                found.extend(Patient { case: self, server, latest }.examine());
+                found.extend(ServerChecks { case: self, server, latest }.examine());
                 found.extend(overload::problem(self, server));
             }
         }
@@ -184,8 +184,8 @@ fn of_cluster(case: &Case, latest: &Frame) -> Vec<Problem> {
     problems
 }
 
-/// One server under examination.
-struct Patient<'a> {
+/// The checks that look at a single server's samples.
+struct ServerChecks<'a> {
     case: &'a Case<'a>,
     server: u64,
     latest: &'a Frame,
@@ -198,22 +198,22 @@ struct Streak {
     age: Duration,
 }
 
-impl Patient<'_> {
+impl ServerChecks<'_> {
     fn examine(&self) -> Vec<Problem> {
         let rules = [
-            Patient::no_sample,
-            Patient::crashed,
-            Patient::slow_disk,
-            Patient::little_memory,
-            Patient::low_memory_limit,
-            Patient::little_cpu_time,
-            Patient::write_stalls,
-            Patient::wrong_clock,
-            Patient::corrupt_keys,
-            Patient::filling_disk,
-            Patient::expiring_certificate,
-            Patient::certificate_mismatch,
-            Patient::failed_reload,
+            ServerChecks::no_sample,
+            ServerChecks::crashed,
+            ServerChecks::slow_disk,
+            ServerChecks::little_memory,
+            ServerChecks::low_memory_limit,
+            ServerChecks::little_cpu_time,
+            ServerChecks::write_stalls,
+            ServerChecks::wrong_clock,
+            ServerChecks::corrupt_keys,
+            ServerChecks::filling_disk,
+            ServerChecks::expiring_certificate,
+            ServerChecks::certificate_mismatch,
+            ServerChecks::failed_reload,
         ];
         let links = self
             .latest

@@ -182,7 +182,7 @@ impl Connection {
     async fn attempt(address: &str, handshake: Handshake) -> Result<Connection, ConnectionError> {
         let stream = connect(lookup_host(address)).await?;
         set_options(&stream)?;
-        let shaken = async { shake_hands(Channel::open(stream).await?, handshake).await };
+        let shaken = async { run_handshake(Channel::open(stream).await?, handshake).await };
         within(HANDSHAKE_TIMEOUT, "the handshake", shaken).await
     }
 
@@ -207,7 +207,7 @@ impl Connection {
     ) -> Result<Connection, ConnectionError> {
         set_options(&stream)?;
         let handshake = Handshake::responder(identity, nonce()).admitting(admits);
-        let shaken = async { shake_hands(Channel::accept(stream).await?, handshake).await };
+        let shaken = async { run_handshake(Channel::accept(stream).await?, handshake).await };
         within(HANDSHAKE_TIMEOUT, "the handshake", shaken).await
     }
 
@@ -322,7 +322,7 @@ fn limit_silence(stream: &TcpStream, purpose: Purpose) -> io::Result<()> {
     Ok(())
 }
 
-async fn shake_hands(mut channel: Channel, handshake: Handshake) -> Result<Connection, ConnectionError> {
+async fn run_handshake(mut channel: Channel, handshake: Handshake) -> Result<Connection, ConnectionError> {
     let mut handshake = handshake.on_channel(channel.binding());
     let (mut read, mut out) = (BytesMut::new(), BytesMut::new());
     loop {
@@ -366,7 +366,7 @@ mod tests {
 
     /// Connects two members over TLS, and returns whether each handshake succeeds. `between` gets
     /// two sockets, and must relay traffic between them.
-    async fn shake_hands_by_tls(between: impl AsyncFnOnce(TcpStream, TcpStream)) -> [bool; 2] {
+    async fn run_handshake_over_tls(between: impl AsyncFnOnce(TcpStream, TcpStream)) -> [bool; 2] {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("it is bound");
         let connect = async || {
@@ -378,8 +378,8 @@ mod tests {
             |node| Identity { node: NodeId(node), secret: b"secret".to_vec(), ..Identity::default() };
         let initiator = Handshake::initiator(identity(1), NodeId(2), Purpose::Messages, [1; 32]);
         let responder = Handshake::responder(identity(2), [2; 32]);
-        let opened = async { shake_hands(Channel::encrypt(client).await?, initiator).await };
-        let accepted = async { shake_hands(Channel::accept(server).await?, responder).await };
+        let opened = async { run_handshake(Channel::encrypt(client).await?, initiator).await };
+        let accepted = async { run_handshake(Channel::accept(server).await?, responder).await };
         tokio::select! {
             (opened, accepted) = async { tokio::join!(opened, accepted) } => [opened.is_ok(), accepted.is_ok()],
             () = async { between(near, far).await; pending().await } => unreachable!("it never ends"),
@@ -388,10 +388,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_tls_handshake_between_members_fails_if_intercepted() {
-        let relayed = shake_hands_by_tls(async |mut near, mut far| {
+        let relayed = run_handshake_over_tls(async |mut near, mut far| {
             let _ = copy_bidirectional(&mut near, &mut far).await;
         });
-        let decrypted = shake_hands_by_tls(async |near, far| {
+        let decrypted = run_handshake_over_tls(async |near, far| {
             let near = Channel::accept(near).await.expect("each certificate is accepted");
             let far = Channel::encrypt(far).await.expect("each certificate is accepted");
             let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());

@@ -68,7 +68,7 @@ use tokio::{
 pub(crate) use self::{
     feeds::Following,
     join::join_advertised,
-    newcomer::{NewcomerPort, Standing, ask_initial_member},
+    newcomer::{NewcomerPort, PeerState, ask_initial_member},
     owner::await_shards,
     sink::GroupSink,
     snapshot_transfer::{Block, read_ahead},

@@ -24,7 +24,7 @@ pub(super) const BOOTSTRAP_LOG_END: Index = Index(1);
 
 /// A newcomer's knowledge about one of the other initial members.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Standing {
+pub(crate) enum PeerState {
     /// The server has proved that it has no log entries, and that it has the same list of initial
     /// members.
     Empty,
@@ -35,13 +35,13 @@ pub(crate) enum Standing {
 }
 
 /// Asks the server at `address`, which would be the initial member `node`, whether it has data.
-pub(crate) async fn ask_initial_member(node: NodeId, address: &str, identity: Identity) -> Standing {
+pub(crate) async fn ask_initial_member(node: NodeId, address: &str, identity: Identity) -> PeerState {
     match Connection::open_to_advertised(address, identity, Purpose::Introduction).await {
         Ok(Connection { peer, .. }) if peer.node == node && peer.log_end <= BOOTSTRAP_LOG_END => {
-            Standing::Empty
+            PeerState::Empty
         }
-        Ok(_) | Err(ConnectionError::Handshake(_)) => Standing::Established,
-        Err(error) => Standing::Unknown(error.to_string()),
+        Ok(_) | Err(ConnectionError::Handshake(_)) => PeerState::Established,
+        Err(error) => PeerState::Unknown(error.to_string()),
     }
 }
 

@@ -25,7 +25,7 @@ use tokio::{task::JoinSet, time::sleep};
 use super::{Cause, StartError};
 use crate::{
     Settings,
-    peer::{self, NewcomerPort, Standing},
+    peer::{self, NewcomerPort, PeerState},
 };
 
 /// Pause between two attempts.
@@ -85,13 +85,13 @@ impl Newcomer<'_> {
         let throttle = LogThrottle::default();
         loop {
             let (mut members, mut reasons) = (Vec::new(), Vec::new());
-            for (address, standing) in
-                port.answer_during(&identity, ask_standings(&initial_member, &identity)).await
+            for (address, peer_state) in
+                port.answer_during(&identity, ask_peer_states(&initial_member, &identity)).await
             {
-                match standing {
-                    Standing::Empty => {}
-                    Standing::Established => members.push(address),
-                    Standing::Unknown(reason) => reasons.push(format!("no answer from {address}: {reason}")),
+                match peer_state {
+                    PeerState::Empty => {}
+                    PeerState::Established => members.push(address),
+                    PeerState::Unknown(reason) => reasons.push(format!("no answer from {address}: {reason}")),
                 }
             }
             if members.is_empty() && reasons.is_empty() {
@@ -182,7 +182,7 @@ impl Newcomer<'_> {
 }
 
 /// Asks all other initial members at once whether they have data. Returns their answers by address.
-async fn ask_standings(initial_member: &Settings, identity: &Identity) -> Vec<(String, Standing)> {
+async fn ask_peer_states(initial_member: &Settings, identity: &Identity) -> Vec<(String, PeerState)> {
     let others = initial_member
         .cluster
         .initial_members
@@ -192,8 +192,8 @@ async fn ask_standings(initial_member: &Settings, identity: &Identity) -> Vec<(S
     let ask = |(node, address): (NodeId, String)| {
         let identity = identity.clone();
         async move {
-            let standing = peer::ask_initial_member(node, &address, identity).await;
-            (address, standing)
+            let peer_state = peer::ask_initial_member(node, &address, identity).await;
+            (address, peer_state)
         }
     };
     let mut answers = others.map(ask).collect::<JoinSet<_>>().join_all().await;

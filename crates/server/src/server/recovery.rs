@@ -53,7 +53,7 @@ impl Recovered {
             false => Applied::default(), // A server that joins waits for a snapshot.
         };
         let mut machine =
-            Machine::open_knowing(settings.build.levels, state, initial).map_err(StartError::new)?;
+            Machine::open_with_levels(settings.build.levels, state, initial).map_err(StartError::new)?;
         // With twice its limit, the replica trims the log on the disk, too.
         let bytes_max = settings.snapshot_log_bytes.map_or(u64::MAX, |limit| limit.saturating_mul(2));
         let restored = restore_log(&log, group, &machine, bytes_max)?;

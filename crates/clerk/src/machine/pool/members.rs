@@ -9,7 +9,7 @@ use pontoon_resp::Reply;
 
 use super::{
     Pool,
-    server::{Listing, Question, Server},
+    server::{Listing, RequestKind, Server},
     shuffled,
 };
 use crate::{machine::WireRequest, options::is_address};
@@ -57,7 +57,7 @@ impl<T: Copy + PartialEq> Pool<T> {
         }
         let Some((connection, _)) = self.usable().next() else { return };
         self.members.ask_at = None;
-        self.transmit(connection, Question::Members, WireRequest::Members);
+        self.transmit(connection, RequestKind::Members, WireRequest::Members);
     }
 
     /// Adds the members that aren't known yet, and forgets learned servers that have left.

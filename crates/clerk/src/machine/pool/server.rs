@@ -73,13 +73,13 @@ pub(super) struct Ready<T> {
 
 #[derive(Debug)]
 pub(super) struct Pending<T> {
-    pub(super) question: Question<T>,
+    pub(super) kind: RequestKind<T>,
     pub(super) sent_at: Duration,
 }
 
 /// A request of the pool's owner, or of the pool itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Question<T> {
+pub(super) enum RequestKind<T> {
     Owners(T),
     Members,
     Shards,
@@ -110,16 +110,16 @@ impl<T: Copy> Server<T> {
 
     /// The requests of the pool's owner that have no reply, oldest first.
     pub(super) fn pending(&self) -> impl Iterator<Item = T> {
-        self.questions().filter_map(|question| match question {
-            Question::Owners(id) => Some(id),
-            Question::Members | Question::Shards => None,
+        self.pending_kinds().filter_map(|kind| match kind {
+            RequestKind::Owners(id) => Some(id),
+            RequestKind::Members | RequestKind::Shards => None,
         })
     }
 
     /// All requests that have no reply, oldest first.
-    pub(super) fn questions(&self) -> impl Iterator<Item = Question<T>> {
+    pub(super) fn pending_kinds(&self) -> impl Iterator<Item = RequestKind<T>> {
         let pending = if let ServerState::Ready(ready) = &self.state { Some(&ready.pending) } else { None };
-        pending.into_iter().flatten().map(|pending| pending.question)
+        pending.into_iter().flatten().map(|pending| pending.kind)
     }
 
     pub(super) fn on_verified(&mut self, connection: ConnectionId, now: Duration) {

@@ -15,7 +15,7 @@ use pontoon_resp::{
 use super::{
     Event, Pool,
     members::INTERVAL,
-    server::{Question, ServerState},
+    server::{RequestKind, ServerState},
 };
 use crate::{
     ClerkOptions,
@@ -69,14 +69,14 @@ impl<T: Copy + PartialEq> Pool<T> {
         }
     }
 
-    pub(super) fn send_question_for_shards(&mut self) {
+    pub(super) fn send_shards_request(&mut self) {
         if self.ask_for_shards_at.is_none_or(|at| at > self.now) {
             return;
         }
         let Some((connection, _)) = self.usable().next() else { return };
         let at = self.position(connection).expect("a usable connection has a server");
-        if self.servers[at].questions().all(|question| question != Question::Shards) {
-            self.transmit(connection, Question::Shards, WireRequest::Shards);
+        if self.servers[at].pending_kinds().all(|kind| kind != RequestKind::Shards) {
+            self.transmit(connection, RequestKind::Shards, WireRequest::Shards);
         }
     }
 

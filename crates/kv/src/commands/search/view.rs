@@ -40,7 +40,7 @@ enum Purpose {
     /// The query is part of a log entry, so every replica must charge the same for it.
     Write,
     /// A second run finds out whether a read would also be short in the log, without the planner.
-    Rehearsal,
+    DryRun,
 }
 
 struct View<'c, 'a, 's> {
@@ -69,7 +69,7 @@ pub(super) fn run<T>(
         let mut view = View { call, index, purpose, estimated_now, failure: None };
         let result = query(&mut view, &index.definition.schema);
         if view.failure.is_none() && view.call.may_repeat_in_log() {
-            view.purpose = Purpose::Rehearsal;
+            view.purpose = Purpose::DryRun;
             // Only its steps matter, which count toward the length of the request.
             _ = query(&mut view, &index.definition.schema);
             view.failure.take_if(|failure| matches!(failure, Failure::Command(_)));
@@ -87,7 +87,7 @@ impl View<'_, '_, '_> {
         &mut self,
         operation: impl FnOnce(&mut Call, &StoredIndex) -> Result<T, Failure>,
     ) -> Result<T, Error> {
-        if self.purpose == Purpose::Rehearsal && !self.call.may_repeat_in_log() {
+        if self.purpose == Purpose::DryRun && !self.call.may_repeat_in_log() {
             return Err(Error::Interrupted);
         }
         operation(self.call, self.index).map_err(|failure| {
@@ -130,7 +130,7 @@ impl Index for View<'_, '_, '_> {
     fn strategy(&self) -> Strategy {
         match self.purpose {
             Purpose::Read => Strategy::Planned { row_cost: ROW_COST },
-            Purpose::Write | Purpose::Rehearsal => Strategy::Fixed,
+            Purpose::Write | Purpose::DryRun => Strategy::Fixed,
         }
     }
 

@@ -39,7 +39,7 @@ pub(super) enum References {
     /// `DELREF`: the entry stops being pending, in all groups.
     Delete,
     /// `ACKED`: the entry is removed only if all groups have read and acknowledged it.
-    Respect,
+    Acked,
 }
 
 impl References {
@@ -48,7 +48,7 @@ impl References {
         match word {
             "keepref" => Some(References::Keep),
             "delref" => Some(References::Delete),
-            "acked" => Some(References::Respect),
+            "acked" => Some(References::Acked),
             _ => None,
         }
     }
@@ -99,7 +99,7 @@ impl Trim {
             return stream.trim(call, 0..count).map(|()| count);
         };
         let mut end = count;
-        if self.references == References::Respect {
+        if self.references == References::Acked {
             end = read_by_all.next().map_or(Ok(len), |unread| stream.rank(call, unread))?;
             if let Threshold::Id(_) = self.threshold {
                 end = end.min(excess);
@@ -130,7 +130,7 @@ impl Trim {
             for group in groups {
                 for at in pending_among(call, stream, group, &ids)? {
                     match self.references {
-                        References::Respect => stays[at] = true,
+                        References::Acked => stays[at] = true,
                         _ => drop(stream.remove_pending(call, group, ids[at])?),
                     }
                 }

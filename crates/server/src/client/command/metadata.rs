@@ -20,13 +20,13 @@ pub(super) fn extend(action: &mut Action, state: &ConnectionState) {
     let (service, own) = (state.service.clone(), mem::replace(action, Action::Queued));
     *action = if can_forward(&request) && !service.core.members().owns_metadata() {
         // A server without a quorum may not know that the client has lost its permissions.
-        own.with_detour(Request::Plain(Command::barrier()), async move |probed| match probed {
+        own.with_answer_hook(Request::Plain(Command::barrier()), async move |probed| match probed {
             Answer::Reply(_) => service.forward(request).await,
             refusal => refusal,
         })
     } else {
         let patience = (state.proxy.is_some() || request.is_once()).then_some(SHORT_PATIENCE);
-        own.with_detour(request, async move |answer| await_shards(&service.core, answer, patience).await)
+        own.with_answer_hook(request, async move |answer| await_shards(&service.core, answer, patience).await)
     };
 }
 

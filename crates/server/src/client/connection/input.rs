@@ -142,11 +142,15 @@ impl Input {
 
     /// The amount by which an upload's buffer should grow, if it's full. It doubles, so that a
     /// client has to send bytes to get memory. Ample memory allows reading past the request.
-    pub(crate) fn needed_bytes(&self, is_ample: bool) -> Option<usize> {
+    pub(crate) fn needed_bytes(&self, has_headroom: bool) -> Option<usize> {
         let len = self.buffer.len();
         let missing = self.parser.incomplete_bytes().1.saturating_sub(len) + READ_BYTES_MIN;
         let bytes = missing.clamp(len / 8, len.max(GROWTH_BYTES_MIN));
-        (len == self.buffer.capacity()).then_some(if is_ample { bytes.max(self.read_bytes) } else { bytes })
+        (len == self.buffer.capacity()).then_some(if has_headroom {
+            bytes.max(self.read_bytes)
+        } else {
+            bytes
+        })
     }
 
     /// Makes room for exactly this many bytes, which [`BytesMut::reserve`] would round up.

@@ -77,7 +77,8 @@ impl Connection<'_> {
                 }
                 Ok(Some((parsed, bytes))) => {
                     // A large buffer would sit idle, or take the next upload without asking.
-                    if bytes >= UPLOAD_BYTES_MIN && (self.input.buffer.is_empty() || !self.memory.is_ample())
+                    if bytes >= UPLOAD_BYTES_MIN
+                        && (self.input.buffer.is_empty() || !self.memory.has_headroom())
                     {
                         self.input.shrink();
                     }

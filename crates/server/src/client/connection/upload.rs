@@ -20,7 +20,7 @@ impl Connection<'_> {
     pub(super) fn admit_upload(&mut self) -> Next {
         if !self.input.is_uploading() {
             self.end_complete_upload();
-        } else if let Some(bytes) = self.input.needed_bytes(self.memory.is_ample()) {
+        } else if let Some(bytes) = self.input.needed_bytes(self.memory.has_headroom()) {
             if !self.memory.grow(bytes) {
                 self.upload = Upload::Waiting;
                 return Next::Memory;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use pontoon_admin::{Cause, Problem};
 
-use super::{CERTIFICATE_LEFT_S_MIN, Frame, Patient, span};
+use super::{CERTIFICATE_LEFT_S_MIN, Frame, ServerChecks, span};
 
 const SHOW_EXPIRY: &str = "openssl x509 -noout -enddate -in CERTIFICATE";
 
-impl Patient<'_> {
+impl ServerChecks<'_> {
     pub(super) fn certificate_mismatch(&self) -> Option<Problem> {
         let sample = self.latest.get(self.server).filter(|sample| sample.has_certificate_mismatch)?;
         let text = format!(

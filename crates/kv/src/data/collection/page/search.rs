@@ -28,7 +28,7 @@ pub(in crate::data::collection) enum At<'k> {
 
 /// The parts of an item that the skip loops read.
 #[derive(Clone, Copy)]
-struct Glimpse<'p> {
+struct RawItem<'p> {
     bytes: &'p [u8],
     key_len: usize,
     /// The key's first bytes. A short key is padded with arbitrary bytes.
@@ -148,26 +148,26 @@ impl At<'_> {
     }
 }
 
-impl<'p> Glimpse<'p> {
+impl<'p> RawItem<'p> {
     /// Splits the first item off the rest of a page.
     #[inline(always)]
-    fn split(rest: &'p [u8]) -> Option<(Glimpse<'p>, &'p [u8])> {
+    fn split(rest: &'p [u8]) -> Option<(RawItem<'p>, &'p [u8])> {
         let [key_len, low, high, prefix @ ..] = rest.first_chunk::<{ HEADER_BYTES + PREFIX_BYTES }>()?;
         let (key_len, form) = (usize::from(*key_len), u16::from_le_bytes([*low, *high]));
         let (bytes, rest) =
             rest.split_at_checked(HEADER_BYTES + key_len + usize::from(form & FORM_LENGTH))?;
-        Some((Glimpse { bytes, key_len, prefix: u64::from_be_bytes(*prefix) }, rest))
+        Some((RawItem { bytes, key_len, prefix: u64::from_be_bytes(*prefix) }, rest))
     }
 
-    /// Like [`Glimpse::split`] for an inner page, whose values all have one size. Also returns the
+    /// Like [`RawItem::split`] for an inner page, whose values all have one size. Also returns the
     /// number of entries below the child.
     #[inline(always)]
-    fn split_child(rest: &'p [u8]) -> Option<(Glimpse<'p>, u64, &'p [u8])> {
+    fn split_child(rest: &'p [u8]) -> Option<(RawItem<'p>, u64, &'p [u8])> {
         let [key_len, low, high, prefix @ ..] = rest.first_chunk::<{ HEADER_BYTES + PREFIX_BYTES }>()?;
         let (key_len, form) = (usize::from(*key_len), u16::from_le_bytes([*low, *high]));
         let (bytes, rest) = rest.split_at_checked(HEADER_BYTES + key_len + CHILD_BYTES)?;
         let len = u64::from_le_bytes(*bytes.last_chunk()?) >> (64 - 8 * LEN_BYTES);
-        let item = Glimpse { bytes, key_len, prefix: u64::from_be_bytes(*prefix) };
+        let item = RawItem { bytes, key_len, prefix: u64::from_be_bytes(*prefix) };
         (usize::from(form) == CHILD_BYTES && len > 0).then_some((item, len, rest))
     }
 
@@ -179,7 +179,7 @@ impl<'p> Glimpse<'p> {
 
 /// Returns a test for the items whose keys are below `key`.
 #[inline(always)]
-fn has_lower_key(key: &[u8]) -> impl Fn(Glimpse, u64) -> bool {
+fn has_lower_key(key: &[u8]) -> impl Fn(RawItem, u64) -> bool {
     let prefix = match key.first_chunk() {
         Some(prefix) => u64::from_be_bytes(*prefix),
         None => key.iter().rev().fold(0, |later, byte| u64::from(*byte) << 56 | later >> 8),
@@ -191,9 +191,9 @@ fn has_lower_key(key: &[u8]) -> impl Fn(Glimpse, u64) -> bool {
 /// Skips entries of a leaf while `is_before` is true for them and their positions. Returns the
 /// offset and the position of the next entry.
 #[inline(always)]
-fn skip_entries(page: &[u8], mut position: u64, is_before: impl Fn(Glimpse, u64) -> bool) -> (usize, u64) {
+fn skip_entries(page: &[u8], mut position: u64, is_before: impl Fn(RawItem, u64) -> bool) -> (usize, u64) {
     let mut rest = &page[HEIGHT_BYTES..];
-    while let Some((item, next)) = Glimpse::split(rest)
+    while let Some((item, next)) = RawItem::split(rest)
         && is_before(item, position)
     {
         rest = next;
@@ -205,12 +205,12 @@ fn skip_entries(page: &[u8], mut position: u64, is_before: impl Fn(Glimpse, u64)
 /// Like [`skip_entries`] for an inner page, but stops at the last child for which `is_before` is
 /// true, because the place may be below that child. The first child always counts as such.
 #[inline(always)]
-fn skip_children(page: &[u8], start: u64, is_before: impl Fn(Glimpse, u64) -> bool) -> (usize, u64) {
-    let Some((_, len, mut rest)) = Glimpse::split_child(&page[HEIGHT_BYTES..]) else {
+fn skip_children(page: &[u8], start: u64, is_before: impl Fn(RawItem, u64) -> bool) -> (usize, u64) {
+    let Some((_, len, mut rest)) = RawItem::split_child(&page[HEIGHT_BYTES..]) else {
         return (HEIGHT_BYTES, start);
     };
     let (mut last, mut position) = ((page.len() - HEIGHT_BYTES, start), start + len);
-    while let Some((item, len, next)) = Glimpse::split_child(rest)
+    while let Some((item, len, next)) = RawItem::split_child(rest)
         && is_before(item, position)
     {
         last = (rest.len(), position);
