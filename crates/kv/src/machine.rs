@@ -50,9 +50,11 @@ pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// A batch of log entries ends when it has changed this many records. An entry of a few bytes may
 /// free thousands of chunks.
+/// Tested by `kv/tests/reaper.rs: a_batch_ends_when_it_has_many_records`.
 const BATCH_RECORDS_MAX: usize = 64 << 10;
 
 /// A batch of log entries ends at this [weight](EntryApplier::weight): about 0.1 s, or 48 MiB.
+/// Tested by `kv/tests/replies.rs: a_batch_ends_when_its_replies_exceed_their_bound`.
 const BATCH_WEIGHT_MAX: u64 = 48 << 20;
 
 /// State machine of a Raft group on one replica. Its state depends only on the log entries that it

@@ -19,6 +19,7 @@ pub const LONG_WRITE_MS_MIN: u64 = 500;
 
 /// An overdue request waits for at most this many long writes. Without a limit, a burst of a
 /// thousand long writes would all be executed, hours after their clients have left.
+/// Tested by `replica/tests/slow_writes.rs: an_overdue_write_waits_for_at_most_ten_long_writes`.
 const AWAITED_LONG_WRITES_MAX: usize = 10;
 
 #[derive(Debug, Default)]

@@ -67,11 +67,24 @@ fn every_function_that_the_architecture_names_exists() {
 #[test]
 fn every_test_cited_for_a_limit_or_guarantee_exists() {
     let sources = sources();
-    for page in ["docs/limits.md", "docs/design/internal-limits.md", "docs/guarantees.md"] {
+    for page in ["docs/limits.md", "docs/guarantees.md"] {
         for (file, test) in functions_named_in(&read(page)) {
             let start = format!("fn {test}(");
             let exists = sources.iter().any(|(path, text)| path.ends_with(file) && text.contains(&start));
             assert!(exists, "{page} names the test {test} in {file}, which has none");
+        }
+    }
+}
+
+#[test]
+fn every_test_cited_in_a_doc_comment_exists() {
+    let sources = sources();
+    for (source, text) in sources.iter().filter(|(path, _)| path.starts_with("crates")) {
+        let comments = text.lines().filter_map(|line| line.trim_start().strip_prefix("///"));
+        for (file, test) in comments.flat_map(functions_named_in) {
+            let start = format!("fn {test}(");
+            let exists = sources.iter().any(|(path, text)| path.ends_with(file) && text.contains(&start));
+            assert!(exists, "{} names the test {test} in {file}, which has none", source.display());
         }
     }
 }

@@ -24,6 +24,7 @@ use crate::login::{Login, with_advice};
 
 /// How long a server has to accept a connection or respond before it's considered dead. This allows
 /// for one retransmission, which Linux sends after a second.
+/// Tested by `cli/tests/drain.rs: a_dead_address_does_not_use_up_a_long_timeout`.
 pub const DEAD_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The reason why a server gave no usable reply.

@@ -29,6 +29,8 @@ const RESTART_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Number of consecutive failed starts after which a server is abandoned, unless the cluster has
 /// been ready before.
 const FAILED_STARTS_MAX: u32 = 5;
+/// How long the servers have to stop before they are killed.
+/// Tested by `cli/tests/up.rs: a_server_that_does_not_stop_is_killed`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of bytes that are read from the end of a log to find its last line.
 const LOG_TAIL_BYTES: u64 = 4096;

@@ -8,7 +8,8 @@ use super::running::Running;
 use crate::{Action, pipeline::REQUEST_BYTES_MAX};
 
 /// Maximum number of followers. A proxy has up to 1,024 requests in flight, and sends `PROXY STATE`
-/// after each.
+/// after each. Tested by
+/// `client_subscription_changes.rs: unconfirmed_changes_are_bounded_and_share_read_indexes`.
 const FOLLOWERS_MAX: usize = 2048;
 
 /// A request that has been accepted, and whose replies must wait for earlier ones.

@@ -20,12 +20,14 @@ use crate::protocol::Notice;
 
 /// How long a client may stay if it connects while the server is out of service. This is enough
 /// time for an operator to run a command.
+/// Tested by `connection/tests/phases.rs: a_client_that_connects_during_an_outage_gets_one_second`.
 const VISIT_TIME: Duration = Duration::from_secs(1);
 
 /// Minimum duration of [`Phase::LastRequest`], if no request arrives.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(100);
 /// Idle connections are closed at a rate of about one per millisecond, and all within this time, so
 /// that their clients don't reconnect to the other servers at the same moment.
+/// Tested by `connection/tests/phases.rs: a_stopping_server_closes_idle_clients_one_by_one`.
 const CLOSING_MS_MAX: u64 = 900;
 
 #[derive(Debug)]

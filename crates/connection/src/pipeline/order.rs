@@ -23,9 +23,11 @@ use super::WRITE_VALUES_MAX;
 /// Requests of at least this many bytes are never chained, so a driver is free to delay them.
 pub const UNCHAINED_BYTES: u64 = 4 << 10;
 /// A chain ends once its requests have this size. It must fit into one log entry.
+/// Tested by `server/tests/client_order.rs: a_chain_takes_only_small_requests`.
 const CHAIN_BYTES_MAX: u64 = 64 << 10;
 /// A search query waits while this many reads are in flight, so that it doesn't spend its timeout
 /// behind a long pipeline of other queries.
+/// Tested by `server/tests/client_order.rs: queries_stay_out_of_the_log_and_run_a_few_at_a_time`.
 const READS_BEFORE_QUERY_MAX: u32 = 16;
 
 /// Counts a connection's requests in flight.

@@ -19,11 +19,15 @@ use crate::{
 /// Maximum number of arguments of a quick read.
 const QUICK_ARGUMENTS_MAX: usize = 8;
 
+/// A trial read that needs more steps runs outside the log.
+/// Tested by `kv/tests/guards.rs: a_costly_read_defers_the_rest_of_its_chain`.
 const TRIAL_STEPS_MAX: u64 = 1024;
 /// A connection's 32 MiB reply budget, divided among 1,024 in-flight requests.
+/// Tested by `replica/tests/sessions.rs: a_proxied_read_never_stores_a_large_reply`.
 const TRIAL_REPLY_BYTES_MAX: u64 = 32 << 10;
 
 /// Maximum memory of a reply that a session stores while the disks are full.
+/// Tested by `kv/tests/proposer.rs: with_full_disks_only_consumers_store_large_replies`.
 const FULL_DISK_REPLY_BYTES_MAX: u64 = 8 << 10;
 /// The lower limit for a user who has exhausted its share and may have thousands of sessions.
 const FULL_SHARE_REPLY_BYTES_MAX: u64 = 1 << 10;

@@ -9,6 +9,7 @@ use super::LogWindow;
 /// While followers need old entries, a leader's log may grow to this many times its size limit.
 const FOLLOWERS_LIMITS: u64 = 4;
 /// Even during a snapshot transfer, a standby lets the log grow to only this many times its limit.
+/// Tested by `replica/tests/standby.rs: a_slow_snapshot_for_a_standby_is_canceled`.
 const STANDBY_LIMITS: u64 = 16;
 /// Maximum number of entries to retain for a follower that is receiving a snapshot. Indexing the
 /// on-disk log takes about 32 bytes of memory per entry.

@@ -22,6 +22,7 @@ use crate::{
 const UNPACED_ROUNDS_MAX: usize = 2;
 /// Maximum number of concurrent rounds. On high-latency links, the rounds are spread across the
 /// round-trip time, so a read only waits a fraction of it for the next round.
+/// Tested by `replica/tests/reads.rs: additional_rounds_are_paced_and_bounded`.
 const ROUNDS_MAX: usize = 16;
 /// Minimum interval between paced rounds. On low-latency links, batching matters more than waiting.
 const PAUSE_US_MIN: u64 = 1_000;

@@ -9,6 +9,7 @@ use crate::Outage;
 
 /// A member counts as cut off after a request timeout without a leader, but not before this many
 /// election timeouts. That leaves time for an election with two split votes.
+/// Tested by `replica/tests/service.rs: a_member_without_a_leader_goes_out_of_service`.
 const CUT_OFF_ELECTIONS_MIN: u64 = 6;
 
 /// A member that is cut off gives up its requests at intervals of this many election timeouts.

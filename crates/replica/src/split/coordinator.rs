@@ -8,6 +8,7 @@ use super::throttle::Throttle;
 use crate::{Config, Gossip, Readiness};
 
 /// Time from `Cut` to `Retry`. With the entries before and after, writes wait for up to 2 s.
+/// Tested by `replica/tests/split.rs: a_held_write_waits_outside_of_the_log`.
 const CUT_MS_MAX: u64 = 1_500;
 /// Delay from `Retry` to the next `Cut`, so that a slow new server can't block writes most of the
 /// time.

@@ -37,6 +37,7 @@ use self::access::Sessions;
 use crate::client::{Service, check_permissions};
 
 /// Maximum length of a request's body. An escaped key takes up to five times its length.
+/// Tested by `cli/tests/console.rs: the_console_sets_strict_headers_and_checks_the_host_name`.
 const BODY_BYTES_MAX: usize = 512 << 10;
 /// How long a key browser request may wait for earlier ones to finish.
 const TURN_TIMEOUT: Duration = Duration::from_secs(3);

@@ -24,6 +24,7 @@ use crate::core::Successor;
 
 /// How long to wait for clients to leave. An idle redis-py client never does, because it reads the
 /// push only before its next request.
+/// Tested by `cli/tests/drain.rs: a_stopping_server_names_a_successor_and_keeps_serving`.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two checks whether the clients have left.
 const CHECK_PERIOD: Duration = Duration::from_millis(20);

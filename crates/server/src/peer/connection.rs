@@ -35,6 +35,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// each other, and failed attempts are soon repeated.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a handshake, so that an attacker can't hold a connection for longer.
+/// Tested by `server/tests/peer_handshakes.rs: garbage_and_silence_end_only_their_own_connections`.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a member's host name leads to no connection within this time, its source address is tried.
 const NAME_HEAD_START: Duration = Duration::from_millis(200);

@@ -41,6 +41,7 @@ use super::{
 use crate::core::CoreHandle;
 
 /// Maximum time for which new subscribers wait until the feed of a shard has begun.
+/// Tested by `cli/tests/shard_clients.rs: a_dead_shard_does_not_block_a_subscription`.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// A feed ends if no byte arrives, or no chunk can be sent, within this time.
 const SILENCE_MAX: Duration = Duration::from_secs(2);

@@ -22,7 +22,8 @@ use super::{
 };
 
 /// Maximum number of unauthenticated connections. (Each member has up to three authenticated ones:
-/// a new connection replaces the previous one with the same purpose.)
+/// a new connection replaces the previous one with the same purpose.) Tested by
+/// `server/tests/peer_handshakes.rs: a_member_connects_despite_a_flood_of_unauthenticated_peers`.
 pub(super) const UNAUTHENTICATED_MAX: usize = 256;
 /// Pause after the server couldn't accept a connection, probably for lack of file descriptors.
 pub(super) const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

@@ -28,8 +28,10 @@ use super::{
 };
 
 /// Either side gives up a connection that makes no progress for this long.
+/// Tested by `server/tests/peer_snapshots.rs: a_stalled_transfer_is_abandoned`.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a transfer can be resumed. Meanwhile, the leader can't trim its log.
+/// Tested by `server/tests/peer_snapshot_cuts.rs: a_transfer_that_cannot_resume_is_abandoned`.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a frame with a block.

@@ -33,6 +33,7 @@ const JOBS_PER_BATCH_MAX: usize = 256;
 /// Maximum time spent on applying entries between two flushes of the state. After a restart, the
 /// server must apply the entries since the last flush again. With half of this time, random changes
 /// of a large collection would write almost twice as many bytes.
+/// Tested by `cli/tests/crashes.rs: the_state_is_flushed_after_a_few_seconds_of_work`.
 const REPLAY_TIME: Duration = Duration::from_secs(10);
 
 pub(crate) enum ApplyJob {

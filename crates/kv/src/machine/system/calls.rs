@@ -13,6 +13,7 @@ use crate::{
 
 /// A process is forgotten after this many others have made changes, which takes hundreds of
 /// restarts.
+/// Tested by `kv/tests/proposer.rs: duplicates_are_refused_for_the_latest_256_processes`.
 const PROCESSES_MAX: usize = 256;
 
 /// Nonces closer than this belong to the same process. Each process starts at a random `u64`.

@@ -18,6 +18,7 @@ use crate::{
 /// Number of keys or elements on a page. A scan may return a few more.
 const PAGE_LEN: usize = 100;
 /// Maximum total size of the elements on a page.
+/// Tested by `cli/tests/console.rs: a_page_of_large_elements_is_short_and_marks_truncation`.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 /// A search for a rare prefix returns after this many `SCAN`s, each of at most this many keys.
 const SCANS_MAX: usize = 20;

@@ -32,6 +32,7 @@ const OWN: Class = class(&[PUBSUB, LOADING, STALE, NOSCRIPT, FOR_SUBSCRIBERS]);
 const FEEDS_LINGER: Duration = Duration::from_secs(10);
 
 /// How long a stopping server waits for the withdrawal of its counts, if a quorum seems to be up.
+/// Tested by `server/tests/client_subscribers.rs: a_stopping_server_withdraws_its_subscribers`.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The first three commands are in the order of [`Topic::ALL`].
