@@ -204,7 +204,8 @@ impl Archive {
 
     /// Builds the error for an invalid object, with advice on how to restore without it.
     pub(crate) fn refuse(&self, object: &Object, reason: impl Display) -> Failure {
-        let (location, name) = (&self.location, self.name(object));
+        let location = &self.location;
+        let name = self.name(object);
         let advice = match object.kind {
             Kind::Log => {
                 format!("a restore with --before-entry {} doesn't need it", self.qualify(object.first.index))
@@ -320,7 +321,9 @@ impl Archive {
             error => corrupt(&error),
         })?;
         if (origin.shard, segment.first(), segment.last()) != (self.shard, object.first, object.last) {
-            let (shard, first, last) = (origin.shard, segment.first(), segment.last());
+            let shard = origin.shard;
+            let first = segment.first();
+            let last = segment.last();
             return Err(corrupt(&format_args!("it contains the log of {shard} from {first} to {last}")));
         }
         Ok((origin, segment))
@@ -351,7 +354,8 @@ pub(crate) fn identify(
     while let Some(pairs) = base.next_pairs()? {
         records.extend(pairs.into_iter().filter(|(key, _)| key.len() == KEY_BYTES));
     }
-    let (records, applied) = (MemStore::from_pairs(records)?, base.applied());
+    let records = MemStore::from_pairs(records)?;
+    let applied = base.applied();
     let moment =
         Moment::new(applied.index, applied.term, applied.clock, ClockState::load(&records)?.offset_ms);
     Ok((ClusterRecord::load(&records)?.id, moment))

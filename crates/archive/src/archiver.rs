@@ -260,7 +260,8 @@ fn find_cluster(servers: &[String], access: &Access) -> Result<ClusterId, Failur
 /// Reports the archiver's progress to the cluster whenever it changes.
 fn report(shared: &Shared) {
     let mut servers = ShardClient::new(shared.servers(), shared.access.clone());
-    let (mut reported, mut warnings) = (None, Warnings::new("reporting to the cluster"));
+    let mut reported = None;
+    let mut warnings = Warnings::new("reporting to the cluster");
     while shared.pause(POLL_INTERVAL) {
         let record = shared.progress.lock().record();
         if Some(record) == reported {

@@ -26,7 +26,8 @@ pub fn compress(bytes: &[u8]) -> Vec<u8> {
 ///
 /// Returns `InvalidData` unless the input is exactly one valid frame.
 pub fn decompress(frame: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut decoder, mut bytes) = (Decoder::new(frame)?, Vec::with_capacity(frame.len()));
+    let mut decoder = Decoder::new(frame)?;
+    let mut bytes = Vec::with_capacity(frame.len());
     let is_readable = decoder.read_to_end(&mut bytes).is_ok();
     match decoder.finish() {
         ([], Ok(())) if is_readable => Ok(bytes),

@@ -44,7 +44,8 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     if let Some(entry) = args.entry.filter(|entry| entry.shard.is_some()) {
         find(&archives, &entry, "entry")?;
     }
-    let (mut is_found, mut end_ms) = (false, u64::MAX);
+    let mut is_found = false;
+    let mut end_ms = u64::MAX;
     for archive in archives.iter().filter(|archive| wanted.is_none_or(|shard| shard == archive.shard.id)) {
         let listing = archive.list(args.start(), |_| true)?;
         listing.corruption(archive).for_each(warn);
@@ -147,7 +148,8 @@ impl Search<'_> {
         else {
             return Ok(());
         };
-        let (archive, first) = (self.archive, first.first.index);
+        let archive = self.archive;
+        let first = first.first.index;
         let is_start = |base: &&Object| base.last.index < first || base.last == window.first;
         let base = self
             .catalog

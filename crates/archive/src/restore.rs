@@ -42,7 +42,8 @@ pub(crate) fn load(
 }
 
 fn execute(archive: &Archive, mut plan: Plan, data: &Path) -> Result<(Restoring, Plan), Failure> {
-    let (mut corrupt, mut locked) = (Vec::new(), Vec::new());
+    let mut corrupt = Vec::new();
+    let mut locked = Vec::new();
     let mut restoring = loop {
         let error = match load_base(archive, &plan.base, data) {
             Ok(restoring) => break restoring,
@@ -106,7 +107,8 @@ pub(crate) fn load_base(archive: &Archive, base: &Object, data: &Path) -> Result
 
 /// Derives a new shard's initial state by restoring its parent up to the split.
 fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> Result<Restoring, Failure> {
-    let (source, target) = (archive.sibling(parent), Target::Before(base.last.index));
+    let source = archive.sibling(parent);
+    let target = Target::Before(base.last.index);
     let timelines = source.list(target, |_| true)?.timelines(|_| true);
     let mut reason = Failure::new("its archive doesn't contain that entry");
     for (_, catalog) in timelines.iter().filter(|(_, catalog)| catalog.covers(target)) {
@@ -141,7 +143,9 @@ pub(crate) fn replay<S: Store>(
     const OWN: &str = env!("CARGO_PKG_VERSION");
     const OTHER_REVISION: &str = "it is from another development build, and replaying it could lose writes: \
         restore with that build, and move the data with `pontoon backup`";
-    let (mut chain, mut versions, mut skipped) = (Chain::new(plan), BTreeSet::new(), Vec::new());
+    let mut chain = Chain::new(plan);
+    let mut versions = BTreeSet::new();
+    let mut skipped = Vec::new();
     // The first of the skipped segments that have entries after the chain's last one.
     let culprit = |skipped: &mut Vec<(Index, ReadError)>, last: Index| {
         let at = skipped.iter().position(|(index, _)| *index > last).expect("a plan has no holes");

@@ -262,7 +262,8 @@ fn nearest(mut hole: Range<u64>, holes: &[Range<u64>]) -> impl Iterator<Item = u
 /// Returns the last Unix time before the entry that follows a plan. If that entry can't be read,
 /// returns the time of an earlier one.
 fn time_after(archive: &Archive, listing: &Listing, plan: &Plan) -> Result<u64, Failure> {
-    let (timelines, next) = (listing.timelines(|_| true), Index(plan.last.0 + 1));
+    let timelines = listing.timelines(|_| true);
+    let next = Index(plan.last.0 + 1);
     let own = timelines.iter().filter(|(timeline, _)| *timeline == plan.base.timeline);
     let segments = own.flat_map(|(_, catalog)| catalog.objects(Kind::Log)).copied();
     let holders: Vec<_> =

@@ -35,7 +35,8 @@ struct State {
 /// Fails if an object is invalid, the archive has a gap, or its end is more than `age_max` from the
 /// current time.
 pub fn run(archives: &[Archive], age_max: Duration) -> Result<Vec<(Findings, String)>, Failure> {
-    let (mut ranges, mut reports) = (Vec::new(), Vec::new());
+    let mut ranges = Vec::new();
+    let mut reports = Vec::new();
     for archive in archives {
         let (State { findings, slots, .. }, text) =
             check_shard(archive, age_max).map_err(|failure| Failure::new(archive.about(failure)))?;
@@ -54,7 +55,8 @@ pub fn run(archives: &[Archive], age_max: Duration) -> Result<Vec<(Findings, Str
 fn check_shard(archive: &Archive, age_max: Duration) -> Result<(State, String), Failure> {
     let mut attempts = 1;
     loop {
-        let (begun_ms, age_ms_max) = (now_ms(), age_max.as_millis() as u64);
+        let begun_ms = now_ms();
+        let age_ms_max = age_max.as_millis() as u64;
         let listing = archive.list(Target::BEGINNING, |_| true)?;
         // An end in the future would hide a stopped archiver until that time.
         let recent_ms = begun_ms.saturating_sub(age_ms_max)..=now_ms().saturating_add(age_ms_max);
@@ -76,7 +78,8 @@ fn check_listing(
         )));
     }
     listing.corruption(archive).try_for_each(Err)?;
-    let (timelines, mut newest) = (listing.timelines(|_| true), None);
+    let timelines = listing.timelines(|_| true);
+    let mut newest = None;
     for (_, catalog) in timelines.iter().filter(|(_, catalog)| catalog.fork().is_none()) {
         for window in catalog.windows() {
             newest = Some((replay_window(archive, catalog, &window)?, window, catalog.end_ms()));
@@ -98,7 +101,9 @@ fn check_listing(
             describe_end(end_ms)
         )));
     }
-    let (cluster, end, hash) = (archive.shard.cluster, time(end_ms), state.hash);
+    let cluster = archive.shard.cluster;
+    let end = time(end_ms);
+    let hash = state.hash;
     Ok((
         state,
         format!("archive of the cluster {cluster} from {first} to {end}, state {}:{hash:032x}", last.index),

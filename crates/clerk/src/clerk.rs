@@ -139,7 +139,8 @@ impl Clerk {
         if unchanged.is_empty() && commands.is_empty() {
             return Ok(Some(Vec::new()));
         }
-        let (mut conditions, mut parts) = (Vec::new(), Vec::new());
+        let mut conditions = Vec::new();
+        let mut parts = Vec::new();
         for (key, revision) in unchanged {
             let words = copies(&[b"UNCHANGED", key.as_ref(), revision.to_string().as_bytes()]);
             conditions.push(Command::new(words)?);

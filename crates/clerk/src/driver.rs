@@ -54,7 +54,8 @@ pub(crate) async fn run(
             () = sleep_until(wake_at) => driver.step(Input::Tick),
         }
         for _ in 0..BATCH_MAX {
-            let (command, inputs) = (commands.try_recv().ok(), driver.transport.try_receive());
+            let command = commands.try_recv().ok();
+            let inputs = driver.transport.try_receive();
             if command.is_none() && inputs.is_none() {
                 break;
             }

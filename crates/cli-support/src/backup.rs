@@ -305,7 +305,8 @@ impl Incoming {
 
 /// Receives [`SAMPLE_BYTES`] of a backup, or all replies of a shorter one.
 fn first_parts(connection: &mut Connection) -> Result<VecDeque<Reply>, ConnectionError> {
-    let (mut parts, mut bytes) = (VecDeque::new(), 0);
+    let mut parts = VecDeque::new();
+    let mut bytes = 0;
     while bytes < SAMPLE_BYTES {
         let reply = connection.receive(Instant::now() + SILENCE_MAX)?;
         bytes += match &reply {

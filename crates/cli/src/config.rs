@@ -126,8 +126,10 @@ mod tests {
 
     #[test]
     fn a_file_can_contain_every_setting() {
-        let (password, secret) = (file("p"), file("0123456789abcdef"));
-        let (password, secret) = (password.path().display(), secret.path().display());
+        let password = file("p");
+        let secret = file("0123456789abcdef");
+        let password = password.path().display();
+        let secret = secret.path().display();
         let line = format!(
             "--password-file {password} --secret-file {secret} --id 2 --data d --listen 127.0.0.1:1 --peer-listen 127.0.0.1:2 --admin-listen 127.0.0.1:4 \
              --admin-names a,b --admin-login-without-tls \
@@ -182,7 +184,8 @@ mod tests {
 
     #[test]
     fn the_secret_flag_overrides_the_configuration_file() {
-        let (secret, file) = (file("0123456789abcdef"), file("data = 'd'\nsecret = 'another one'\n"));
+        let secret = file("0123456789abcdef");
+        let file = file("data = 'd'\nsecret = 'another one'\n");
         let line = format!("--secret-file {}", secret.path().display());
         let settings = load(flags(&line), Some(file.path())).unwrap().settings;
         assert_eq!(settings.cluster.secret, "0123456789abcdef");

@@ -171,7 +171,8 @@ impl WaitForData {
             State::Counts | State::Claims if has_looked => Progress::Wait(self.end),
             State::Idle | State::Paused(_) if is_over => timed_out(),
             State::Idle if self.due.is_some_and(|due| due <= wakeup.now) => {
-                (self.due, self.must_attempt) = (None, self.call.sources[0].is_group);
+                self.due = None;
+                self.must_attempt = self.call.sources[0].is_group;
                 self.client().stop_idling();
                 self.look(wakeup)
             }
@@ -345,7 +346,8 @@ impl WaitForData {
     }
 
     fn end_look(&mut self, state: State, wakeup: &Wakeup<'_>) -> Progress {
-        (self.is_first, self.state) = (false, state);
+        self.is_first = false;
+        self.state = state;
         self.proceed(wakeup)
     }
 

@@ -170,7 +170,8 @@ impl Pipeline {
             self.unordered = Some(Box::new(Unordered::new(self.first, &self.slots)));
         }
         let command = request.command();
-        let (bytes, mut values) = (command.map_or(0, memory_bytes), command.map_or(0, Command::values));
+        let bytes = command.map_or(0, memory_bytes);
+        let mut values = command.map_or(0, Command::values);
         if values > WRITE_VALUES_MAX && !command.is_some_and(Command::is_read) {
             self.bulk_write = Some(number);
             // The reply may have far fewer values, so it tells nothing about their size.
@@ -350,7 +351,8 @@ impl Pipeline {
             return resumed;
         }
         while self.postponed > 0 {
-            let (number, at) = (self.postponed_from, self.postponed_from.wrapping_sub(self.first) as usize);
+            let number = self.postponed_from;
+            let at = self.postponed_from.wrapping_sub(self.first) as usize;
             if let State::Postponed(Waiting { copy: Some(request), .. }) = &self.slots[at].state {
                 // Always let one request through, since later replies may be using all the room.
                 let has_room = self.waiting == 0 || self.has_room_for_replies(encoded_bytes);

@@ -185,8 +185,8 @@ impl Proxied {
         let subscriptions = Changes { is_reset, elements: names.into_iter().map(name).collect() };
         let transaction = transaction.queue.as_ref().map(|queue| !queue.is_broken);
         requests.extend(tracking.requests());
-        let (login, has_cache) =
-            (self.login.take(), tracking.options().is_some() && protocol == Protocol::Resp3);
+        let login = self.login.take();
+        let has_cache = tracking.options().is_some() && protocol == Protocol::Resp3;
         Notice::State(ReportedState {
             login,
             requests,

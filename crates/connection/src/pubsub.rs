@@ -66,7 +66,8 @@ fn subscribe_in<S: 'static>(
         return Action::Reply(reply::error(text));
     }
     let names: Arc<[Bytes]> = copies(names).into();
-    let (own_names, mut last_slot) = (names.clone(), None);
+    let own_names = names.clone();
+    let mut last_slot = None;
     let task = Task::new(move |state, wakeup| {
         let subscription = own(state, permit);
         match wakeup.answer {
@@ -116,7 +117,8 @@ fn subscribe_in<S: 'static>(
 /// acknowledged before it unsubscribed. Without a read index, it's unsubscribed nevertheless.
 pub fn unsubscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
     let names: Arc<[Bytes]> = copies(names).into();
-    let (own_names, mut is_answered) = (names.clone(), false);
+    let own_names = names.clone();
+    let mut is_answered = false;
     let task = Task::new(move |state, wakeup| {
         let subscription = own(state, permit);
         if let Some(Answer::ReadIndex { index, .. }) = wakeup.answer {

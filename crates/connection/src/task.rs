@@ -102,7 +102,8 @@ impl<S> Action<S> {
             Action::Task(task) => task,
             action => return action,
         };
-        let (mut hook, mut work) = (Some(hook), None);
+        let mut hook = Some(hook);
+        let mut work = None;
         let task = Task::new(move |state, wakeup| {
             if let Some(answer) = wakeup.answer {
                 work = hook.take().map(|hook| Box::pin(hook(answer)));

@@ -115,7 +115,8 @@ impl Tracking {
         options.prefixes.extend(old);
         options.prefixes.sort();
         options.redirect.iter().for_each(|(_, target)| target.mark_as_target());
-        (tracker.options, tracker.is_redirect_broken) = (options, false);
+        tracker.options = options;
+        tracker.is_redirect_broken = false;
         Ok(())
     }
 

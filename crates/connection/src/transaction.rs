@@ -251,7 +251,8 @@ impl Queue {
     }
 
     fn reserve(&mut self, bytes: u64, limits: &Limits) -> Result<(), LimitExceeded> {
-        let (bytes, max) = (self.bytes + bytes, limits.command_bytes_max());
+        let bytes = self.bytes + bytes;
+        let max = limits.command_bytes_max();
         if bytes > max {
             return Err(LimitExceeded::Command { bytes, max });
         }

@@ -92,14 +92,16 @@ pub fn with_split_threshold<T>(database: Database, bytes: usize, work: impl FnOn
 ///
 /// If the command runs out of steps or memory, and leaves a change.
 pub fn dry_run(machine: &Machine<MemStore>, command: &Command, steps_max: u64) -> (Reply, u64) {
-    let (context, mut arena) = (machine.read_context(), Arena::default());
+    let context = machine.read_context();
+    let mut arena = Arena::default();
     let mut state = Overlay::new(machine.store(), context.index, context.databases, &mut arena);
     state.indexes = crate::data::index::Catalog::load(machine.store()).expect("the catalog is intact");
     state.begin(Index(context.index.0 + 1), context.applied);
     let mut budget = Budget::new(context.limits.write_reply_bytes_max(), true);
     budget.step_limit = Some(steps_max);
     let reply = Call::in_log(command, &context.limits, &mut budget, &mut state).run();
-    let (reply, steps) = (reply.expect("a store in memory does not fail"), state.usage.steps);
+    let reply = reply.expect("a store in memory does not fail");
+    let steps = state.usage.steps;
     if [CommandError::TOO_MANY_STEPS, CommandError::TOO_MUCH_MEMORY].map(Reply::from).contains(&reply) {
         assert!(!state.cleanup.has_orphans() && state.finish().0.is_empty(), "{command:?} has left changes");
     }

@@ -440,7 +440,8 @@ impl<S: Store> Machine<S> {
             weight_end: 0,
             chain: None,
         };
-        let (mut entry_bytes, mut value_bytes) = (0, 0);
+        let mut entry_bytes = 0;
+        let mut value_bytes = 0;
         for entry in entries {
             let shard = applier.members.slots.shard();
             applier.entry(entry, &mut outcomes)?;

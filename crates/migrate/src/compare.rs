@@ -80,7 +80,8 @@ struct Counts {
 pub fn run(args: CompareArgs) -> Result<(), Failure> {
     let mut source = Reader::of_source(&Source::new(&args.url, &args.source)?)?;
     let (shards, readers): (Vec<_>, Vec<_>) = Reader::of_shards(&args.client)?.into_iter().unzip();
-    let (filter, mut counts) = (Filter::new(&args.skip, &args.databases), Counts::default());
+    let filter = Filter::new(&args.skip, &args.databases);
+    let mut counts = Counts::default();
     let compared = shards
         .iter()
         .zip(readers)
@@ -205,8 +206,9 @@ impl Comparison<'_> {
             let owns = summary::read(&mut self.own, &keys)?;
             let after = self.revisions(&keys)?;
             for (index, (key, mut still, mut changed)) in mem::take(&mut suspects).into_iter().enumerate() {
-                let (source, own, has_changed) =
-                    (&sources[index], &owns[index], before[index] != after[index]);
+                let source = &sources[index];
+                let own = &owns[index];
+                let has_changed = before[index] != after[index];
                 changed += u32::from(has_changed);
                 still += u32::from(!has_changed && !source.is_due() && !own.is_due());
                 match (source.difference(own), source.remark(own)) {
@@ -253,7 +255,8 @@ impl Comparison<'_> {
             thread::sleep(POLL_INTERVAL);
             let Some(now) = self.own.open_import()? else { break };
             if now.position != status.position {
-                (status, moved) = (now, Instant::now());
+                status = now;
+                moved = Instant::now();
             }
         }
         Ok(())

@@ -59,7 +59,8 @@ struct Copier<'a> {
 pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     let source = Source::new(&args.url, &args.source)?;
     let mut reader = Reader::of_source(&source)?;
-    let (target, counts) = (Target::connect(&args.client)?, reader.databases()?);
+    let target = Target::connect(&args.client)?;
+    let counts = reader.databases()?;
     let mut databases = BTreeSet::from_iter(args.databases.iter().copied());
     if databases.is_empty() {
         // The counts may be stale or cover only one shard, so scan every database.

@@ -194,7 +194,8 @@ fn import_files(
     if have_finished(&starts) {
         return Ok(());
     }
-    let (mut starts, mut failed) = (starts.into_iter(), 0);
+    let mut starts = starts.into_iter();
+    let mut failed = 0;
     let epochs = shards.each(|cluster| {
         let Some(Start::At(_)) = starts.next() else { return Ok(None) };
         let mut writer = Writer::begin(cluster, id, source, args.restart)?;

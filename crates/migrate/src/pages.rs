@@ -168,7 +168,8 @@ impl Step {
                 Part::Elements(elements)
             }
             Step::FieldExpiries(fields) => {
-                let (mut expiring, mut gone) = (Vec::new(), Vec::new());
+                let mut expiring = Vec::new();
+                let mut gone = Vec::new();
                 for (field, time) in fields.iter().zip(array(reply)?) {
                     match time {
                         Reply::Integer(ms @ 0..) => expiring.push((field.clone(), ms)),

@@ -143,9 +143,11 @@ impl Reader {
         requests: impl IntoIterator<Item = Words>,
         mut take: impl FnMut(usize, Reply) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let (mut requests, mut index) = (requests.into_iter().peekable(), 0);
+        let mut requests = requests.into_iter().peekable();
+        let mut index = 0;
         while requests.peek().is_some() {
-            let (mut encoded, mut starts) = (BytesMut::new(), Vec::new());
+            let mut encoded = BytesMut::new();
+            let mut starts = Vec::new();
             while encoded.len() < PIPELINE_BYTES
                 && let Some(request) = requests.next()
             {
@@ -366,7 +368,8 @@ pub(crate) fn texts(value: Reply) -> Option<Vec<Bytes>> {
 
 /// Parses an array of names and values.
 pub(crate) fn fields(value: Reply) -> Option<BTreeMap<String, Reply>> {
-    let (mut values, mut fields) = (array(value)?.into_iter(), BTreeMap::new());
+    let mut values = array(value)?.into_iter();
+    let mut fields = BTreeMap::new();
     while let Some(name) = values.next() {
         fields.insert(String::from_utf8_lossy(&text(name)?).into_owned(), values.next()?);
     }

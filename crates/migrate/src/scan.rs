@@ -85,7 +85,8 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     let changes = |reader: &mut Reader| -> Result<_, Failure> {
         Ok(reader.info("persistence")?.remove("rdb_changes_since_last_save"))
     };
-    let (databases, changes_before) = (reader.databases()?, changes(&mut reader)?);
+    let databases = reader.databases()?;
+    let changes_before = changes(&mut reader)?;
     let progress =
         Progress::new("scanning", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
     if reader.info("keydb").is_ok_and(|fields| fields.contains_key("mvcc_depth")) {
@@ -94,7 +95,8 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
              expire",
         );
     }
-    let (mut commands, mut copied) = (CommandFile { out, encoded: BytesMut::new() }, 0);
+    let mut commands = CommandFile { out, encoded: BytesMut::new() };
+    let mut copied = 0;
     for code in reader.libraries()?.into_values() {
         commands.put([words(&["FUNCTION", "LOAD", "REPLACE"]), vec![code]].concat())?;
     }
@@ -171,7 +173,8 @@ impl Scanner<'_> {
         names: &[Bytes],
         commands: &mut dyn Commands,
     ) -> Result<BTreeMap<usize, String>, Failure> {
-        let (mut steps, mut failures) = (Vec::new(), BTreeMap::new());
+        let mut steps = Vec::new();
+        let mut failures = BTreeMap::new();
         for (index, (key, head)) in found.iter().enumerate() {
             let failure = match head.kind.value_type() {
                 None => Some(format!("unsupported type {}", head.kind.name())),
@@ -228,7 +231,8 @@ impl Scanner<'_> {
             ReportedType::Bitmap | ReportedType::Foreign(_) => ("EXISTS", 1),
         };
         let sizes = self.reader.replies(keys.iter().map(|(key, head)| on_key(size(head).0, key, &[])))?;
-        let (mut small, mut others) = (Vec::new(), Vec::new());
+        let mut small = Vec::new();
+        let mut others = Vec::new();
         for ((key, head), found) in keys.into_iter().zip(sizes) {
             let is_small = matches!(found, Reply::Integer(found) if found <= size(&head).1);
             if is_small { &mut small } else { &mut others }.push((key, head));
@@ -317,7 +321,8 @@ fn put_all(
     mut elements: Chunks<Bytes>,
 ) -> Result<(), Failure> {
     while elements.len() > 0 {
-        let (mut request, mut bytes) = (on_key(name, key, &[]), 0);
+        let mut request = on_key(name, key, &[]);
+        let mut bytes = 0;
         while bytes < COMMAND_BYTES
             && let Some(element) = elements.next()
         {

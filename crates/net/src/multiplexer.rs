@@ -276,7 +276,8 @@ impl Multiplexer {
     ///
     /// Fails if the other side violates the protocol. A stream's payload can never cause this.
     pub fn receive(&mut self, input: &mut BytesMut) -> io::Result<Vec<StreamId>> {
-        let (mut opened, unread_end) = (Vec::new(), self.unread_bytes + self.frame_bytes.full());
+        let mut opened = Vec::new();
+        let unread_end = self.unread_bytes + self.frame_bytes.full();
         let mut frames_left = if self.side == Side::Server { STEP_FRAMES_MAX } else { usize::MAX };
         while self.unread_bytes < unread_end && frames_left > 0 {
             frames_left -= 1;

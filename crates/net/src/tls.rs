@@ -58,7 +58,8 @@ impl PemFile {
     /// Reads this process's own certificate chain. One that every peer would refuse doesn't replace
     /// the previous one. It doesn't prevent a start, because a server can still replicate with it.
     fn read_chain(&self, occasion: Load) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        let (chain, now) = (self.read(certificates)?, SystemTime::now());
+        let chain = self.read(certificates)?;
+        let now = SystemTime::now();
         match (occasion, validity(&chain[0])) {
             (Load::Replacement, Some(valid)) if now < valid.start => Err(self.error("it isn't valid yet")),
             (Load::Replacement, Some(valid)) if valid.end < now => Err(self.error("it has expired")),

@@ -195,14 +195,13 @@ impl Transport {
         reader: Box<dyn AsyncRead + Send + Unpin>,
         writer: Box<dyn AsyncWrite + Send + Unpin>,
     ) -> Transport {
-        let (input, sending) = (BytesMut::new(), BytesMut::new());
         Transport {
             streams,
             reader,
             writer,
-            input,
+            input: BytesMut::new(),
             read_bytes: READ_BYTES.0,
-            sending,
+            sending: BytesMut::new(),
             buffer_bytes: 0,
             sent_bytes: 0,
             yields: 0,

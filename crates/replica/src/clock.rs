@@ -115,7 +115,8 @@ impl ClusterClock {
             MessageKind::HeartbeatResponse | MessageKind::RequestVoteResponse
                 if own_term == Some(message.term) && message.clock != ClusterTime(0) =>
             {
-                let (unix_ms, asked_ms) = (message.clock.0, message.origin_ms);
+                let unix_ms = message.clock.0;
+                let asked_ms = message.origin_ms;
                 self.reports.insert(message.from, Report { unix_ms, asked_ms, arrived_ms: self.uptime_ms() });
             }
             MessageKind::ReadIndexResponse => self.confirmed = message.clock,

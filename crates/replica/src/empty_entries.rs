@@ -30,7 +30,8 @@ pub(crate) struct EmptyEntries {
 
 impl EmptyEntries {
     pub(crate) fn on_appended(&mut self, index: Index, uptime_ms: u64) {
-        (self.next_work, self.pending) = (None, Some((index, uptime_ms)));
+        self.next_work = None;
+        self.pending = Some((index, uptime_ms));
     }
 
     pub(crate) fn on_applied(&mut self, applied: Index, next_work: Option<ClusterTime>, uptime_ms: u64) {

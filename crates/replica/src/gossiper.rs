@@ -79,7 +79,8 @@ impl Gossiper {
         let is_other = |shard: &Shard| !members.slots.contains(shard.id.0);
         let differs = |shard: &Shard| members.shard(shard.id).is_none_or(|old| old.servers != shard.servers);
         let is_newer = |shard: &Shard| members.shard(shard.id).is_none_or(|old| old.index < shard.index);
-        let (own, mut records) = (&gossip.shard, Vec::new());
+        let own = &gossip.shard;
+        let mut records = Vec::new();
         if is_other(own) {
             self.on_answer(gossip);
             if differs(own) && (gossip.leader.is_some() || is_newer(own)) {

@@ -399,7 +399,8 @@ impl Persist {
     /// can't have voted in that term, because a vote is durable before it's sent.
     pub fn continue_state(applied: &Applied, known: HardState) -> Persist {
         let vote = if applied.term > known.term { NodeId(0) } else { known.vote };
-        let (term, commit) = (known.term.max(applied.term), known.commit.max(applied.index));
+        let term = known.term.max(applied.term);
+        let commit = known.commit.max(applied.index);
         Persist {
             sync: true,
             reset_to: Some((applied.index, applied.term)),

@@ -117,7 +117,8 @@ impl Coverage {
     /// Returns the shards that own slots covered neither by this set nor by the local shard.
     fn missing(&self, members: &Members) -> Vec<ShardId> {
         let own = members.slots.shard();
-        let (mut missing, mut next) = (Vec::new(), Some(ShardId::default()));
+        let mut missing = Vec::new();
+        let mut next = Some(ShardId::default());
         while let Some(shard) = next {
             let last = if shard == own { Some(&members.slots.last) } else { self.0.get(&shard) };
             next = match last {
@@ -149,7 +150,8 @@ mod tests {
     }
 
     fn gossip(slots: &str, version: u64) -> Gossip {
-        let (slots, mut gossip) = (slots.parse::<SlotRange>().unwrap(), Gossip::default());
+        let slots = slots.parse::<SlotRange>().unwrap();
+        let mut gossip = Gossip::default();
         gossip.shard.id = slots.shard();
         gossip.metadata.last_slot = slots.last;
         gossip.metadata.version = MetadataVersion(version);

@@ -97,7 +97,8 @@ impl Replica {
     /// If the log doesn't match the state, or if the configuration is invalid (the election timeout
     /// must be longer than the heartbeat interval). Check both before you call this function.
     pub fn new(config: Config, restored: Restored) -> Replica {
-        let (applied, durable) = (restored.applied.index, restored.durable);
+        let applied = restored.applied.index;
+        let durable = restored.durable;
         let clock = restored.applied.clock.0.max(latest_clock(&restored.entries));
         let raft = raw_node(&config, restored);
         let writes = WriteQueue::new(DiskProgress::new(raft.store().last()));

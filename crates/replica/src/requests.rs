@@ -255,7 +255,8 @@ impl Requests {
         if initialized_term.is_some() {
             assert!(payloads.push(&self.initialization(config)), "there is room for the first");
         }
-        let (mut calls, mut writes) = (0, 0);
+        let mut calls = 0;
+        let mut writes = 0;
         if eligible != Eligible::Nothing {
             calls = self.calls.unproposed().take_while(|proposal| payloads.push(proposal)).count();
         }

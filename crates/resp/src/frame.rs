@@ -36,7 +36,8 @@ impl FrameParser {
             let line = &rest[..=self.scanned + end];
             let (bytes, values) = announced(line)?;
             self.at = self.at.saturating_add(line.len()).saturating_add(bytes);
-            (self.scanned, self.left) = (0, (self.left - 1).saturating_add(values));
+            self.scanned = 0;
+            self.left = (self.left - 1).saturating_add(values);
         }
         Ok((buf.len() >= self.at).then(|| buf.split_to(std::mem::take(&mut self.at)).freeze()))
     }

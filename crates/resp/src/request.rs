@@ -122,7 +122,8 @@ impl RequestParser {
     /// none is being buffered. Missing arguments count as average ones, up to a limit.
     pub fn incomplete_bytes(&self) -> (usize, usize) {
         let State::Array(Array { left, at, bulk }) = self.state else { return (0, 0) };
-        let (known, complete) = (at + bulk.unwrap_or(0), self.arguments.len());
+        let known = at + bulk.unwrap_or(0);
+        let complete = self.arguments.len();
         let expected = known.div_ceil(complete + 1).saturating_mul(complete + left);
         (known, expected.min(2 * known + (1 << 20)).min(self.limits.request_bytes_max))
     }
@@ -188,8 +189,8 @@ impl RequestParser {
                 return Ok(true);
             }
         }
-        let (unended, malformed) =
-            (ProtocolError::MultibulkLengthUnended, ProtocolError::InvalidMultibulkLength);
+        let unended = ProtocolError::MultibulkLengthUnended;
+        let malformed = ProtocolError::InvalidMultibulkLength;
         let Some((count, end)) = header(buf, unended, malformed)? else { return Ok(false) };
         if count <= 0 {
             buf.advance(end);
@@ -297,7 +298,8 @@ fn bulk_header(buf: &[u8]) -> Result<Option<(u64, usize)>, ProtocolError> {
         Some(b'$') => {}
         Some(&other) => return Err(ProtocolError::ExpectedBulk(other)),
     }
-    let (unended, malformed) = (ProtocolError::BulkLengthUnended, ProtocolError::InvalidBulkLength);
+    let unended = ProtocolError::BulkLengthUnended;
+    let malformed = ProtocolError::InvalidBulkLength;
     let Some((length, end)) = header(buf, unended, malformed)? else { return Ok(None) };
     match u64::try_from(length) {
         Ok(length) if length <= BULK_BYTES_HARD_MAX => Ok(Some((length, end))),

@@ -61,9 +61,12 @@ impl Probe {
     /// Returns the least and the greatest possible distance, where NaN is above all numbers.
     #[inline]
     pub(crate) fn bounds(&self, other: &Sketch) -> (f64, f64) {
-        let (own, tolerance) = (&self.sketch, self.tolerance);
+        let own = &self.sketch;
+        let tolerance = self.tolerance;
         let units = f64::from(dot(&own.components, &other.components));
-        let (own_norm, norm, error) = (f64::from(own.norm), f64::from(other.norm), f64::from(other.error));
+        let own_norm = f64::from(own.norm);
+        let norm = f64::from(other.norm);
+        let error = f64::from(other.error);
         let product = units * f64::from(own.scale) * f64::from(other.scale);
         let slack = own_norm * error + f64::from(own.error) * (norm + error);
         let norms = own_norm * norm;
@@ -100,7 +103,8 @@ fn round<T: Copy + Into<f64>>(
             error: 0.0,
         };
     }
-    let (factor, scale) = (max.into() / largest, (largest / max.into()) as f32);
+    let factor = max.into() / largest;
+    let scale = (largest / max.into()) as f32;
     let components: Box<[T]> = numbers.iter().map(|x| truncate(x * factor + 0.5_f64.copysign(*x))).collect();
     let errors = iter::zip(&numbers, &components).map(|(x, units)| x - f64::from(scale) * (*units).into());
     let error = libm::sqrt(errors.map(|error| error * error).sum()) as f32;
@@ -128,7 +132,8 @@ fn dot_portable(query: &[i16], vector: &[i8]) -> i32 {
 #[expect(unsafe_code, reason = "registers and integer arrays of the same size accept any bits")]
 fn dot_avx2(query: &[i16], vector: &[i8]) -> i32 {
     use std::{arch::x86_64::*, mem::transmute};
-    let ((query, query_rest), (vector, rest)) = (query.as_chunks(), vector.as_chunks());
+    let (query, query_rest) = query.as_chunks();
+    let (vector, rest) = vector.as_chunks();
     let mut sums = _mm256_setzero_si256();
     for (x, y) in iter::zip(query, vector) {
         let (x, y) = unsafe { (transmute::<[i16; 16], __m256i>(*x), transmute::<[i8; 16], __m128i>(*y)) };

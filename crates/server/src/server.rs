@@ -117,12 +117,13 @@ impl Server {
 
         // Members refuse an old copy of a data directory, which they recognize by the end of its
         // log.
-        let (log_end, place) = (recovered.log_end(), peer::place_of(recovered.machine.members()));
+        let log_end = recovered.log_end();
+        let place = peer::place_of(recovered.machine.members());
         let identity = Identity { log_end, place, ..settings.identity(directory.id(), addresses.clone()) };
         let staged = Arc::new(StagedSnapshots::new(GROUP));
         let sink = Arc::new(GroupSink::new(GROUP, core.clone()));
-        let (initial_members, progress) =
-            (&settings.cluster.initial_members, ProgressFile::of(&settings.data));
+        let initial_members = &settings.cluster.initial_members;
+        let progress = ProgressFile::of(&settings.data);
         let peers =
             Peers::start(peer_listener, identity, initial_members, progress, runtime, sink, staged.clone());
         let peers = Arc::new(peers.map_err(StartError::new)?);
@@ -141,13 +142,16 @@ impl Server {
             }
         });
         let keyspaces = OnDemand::new({
-            let (state, core) = (state.clone(), core.clone());
+            let state = state.clone();
+            let core = core.clone();
             move || {
-                let (context, view) = (core.read_context(), state.view());
+                let context = core.read_context();
+                let view = state.view();
                 keyspaces(&view, &context.on_view(&view)?)
             }
         });
-        let (evictor, overrun) = (Evictor::new(settings.client_memory_bytes_max / 8), Arc::default());
+        let evictor = Evictor::new(settings.client_memory_bytes_max / 8);
+        let overrun = Arc::default();
         runtime.spawn(evict(evictor, core.clone(), state.clone(), Arc::clone(&overrun)));
         let pin_view = pin_for_backups(move || state.view(), GROUP, fatal.clone());
 

@@ -371,7 +371,8 @@ fn read_identity(path: &Path) -> Result<Option<Identity>, DirectoryError> {
 pub(crate) fn check(path: &Path, wanted: &Owner) -> Result<Option<DirectoryId>, DirectoryError> {
     let Some(Identity { owner: found, id, log_secret }) = read_identity(path)? else { return Ok(None) };
     if found.cluster != wanted.cluster {
-        let (found, wanted) = (found.cluster, wanted.cluster.clone());
+        let found = found.cluster;
+        let wanted = wanted.cluster.clone();
         return Err(DirectoryError::OtherCluster { path: path.to_owned(), found, wanted });
     }
     if found.node != wanted.node {
@@ -382,7 +383,8 @@ pub(crate) fn check(path: &Path, wanted: &Owner) -> Result<Option<DirectoryId>, 
         });
     }
     if found.initial_members != wanted.initial_members {
-        let (found, wanted) = (found.initial_members, wanted.initial_members.clone());
+        let found = found.initial_members;
+        let wanted = wanted.initial_members.clone();
         return Err(DirectoryError::OtherMembers { path: path.to_owned(), found, wanted });
     }
     let log = path.join(LOG);

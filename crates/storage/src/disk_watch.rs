@@ -112,7 +112,8 @@ impl DiskWatch {
     /// Runs a record read and counts it if it was slow. Every read counts as progress, because a
     /// single operation may read millions of records.
     pub fn read<T>(&self, read: impl FnOnce() -> T) -> T {
-        let (started, sleeps_before) = (Instant::now(), thread_sleeps());
+        let started = Instant::now();
+        let sleeps_before = thread_sleeps();
         let record = read();
         if started.elapsed() >= SLOW_READ
             && sleeps_before.is_none_or(|before| thread_sleeps() != Some(before))
@@ -153,7 +154,8 @@ impl DiskWatch {
 
     fn sampled(&self) -> MutexGuard<'_, HashMap<ThreadId, Operation>> {
         let mut operations = self.operations.lock();
-        let (now, mut are_others_blocked) = (Instant::now(), false);
+        let now = Instant::now();
+        let mut are_others_blocked = false;
         for operation in operations.values_mut() {
             if operation.sample(now) {
                 operation.progress_at = now;
@@ -197,7 +199,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn progresses_while_spinning(disk: &DiskWatch) -> bool {
         let cpu = || ThreadClock::current().and_then(ThreadClock::read).expect("Linux has the clock");
-        let (started, cpu_end) = (Instant::now(), cpu() + 3 * SAMPLE_INTERVAL);
+        let started = Instant::now();
+        let cpu_end = cpu() + 3 * SAMPLE_INTERVAL;
         while cpu() < cpu_end {
             disk.stalled_for();
         }
@@ -215,7 +218,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn cpu_work_excuses_other_threads_only_while_it_blocks_them() {
-        let (disk, barrier) = (DiskWatch::default(), std::sync::Barrier::new(2));
+        let disk = DiskWatch::default();
+        let barrier = std::sync::Barrier::new(2);
         let excused = thread::scope(|scope| {
             scope.spawn(|| disk.run(|| [barrier.wait(), barrier.wait()]));
             barrier.wait();

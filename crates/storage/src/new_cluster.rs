@@ -307,7 +307,9 @@ pub fn recover(
 }
 
 fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<(), Error> {
-    let (mut pairs, mut bytes, mut written) = (Vec::new(), 0, Ok(()));
+    let mut pairs = Vec::new();
+    let mut bytes = 0;
+    let mut written = Ok(());
     survivor.state.scan(&[], &[], &mut |key, value| {
         bytes += key.len() + value.len();
         pairs.push((key, value));

@@ -95,9 +95,11 @@ mod tests {
     #[test]
     fn later_jobs_reuse_existing_threads() {
         const JOBS: usize = 100;
-        let (_watchdog, readers) = (Watchdog::start(), Arc::new(Mutex::new(Vec::new())));
+        let _watchdog = Watchdog::start();
+        let readers = Arc::new(Mutex::new(Vec::new()));
         for job in 1..=JOBS {
-            let (barrier, seen) = (Barrier::new(PARALLEL_READS_MAX), readers.clone());
+            let barrier = Barrier::new(PARALLEL_READS_MAX);
+            let seen = readers.clone();
             read_in_parallel(vec![(); PARALLEL_READS_MAX], move |()| {
                 barrier.wait();
                 seen.lock().push(thread::current().id());

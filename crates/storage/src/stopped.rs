@@ -187,7 +187,8 @@ impl StoppedServer {
     ///
     /// Returns an error if the state can't be read.
     pub fn last_unix_ms(&self) -> Result<Option<u64>, Error> {
-        let (mut clock, mut time) = (ClockState::load(&*self.state)?, self.applied.clock);
+        let mut clock = ClockState::load(&*self.state)?;
+        let mut time = self.applied.clock;
         for entry in self.unapplied() {
             time = time.max(entry.clock);
             // Empty entries and membership changes contain no proposals.

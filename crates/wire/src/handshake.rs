@@ -314,7 +314,8 @@ impl Handshake {
         if theirs.purpose.crosses_shards() {
             return self.identity.place.check(theirs.place, theirs.purpose);
         }
-        let (ours, theirs_cluster) = (&self.identity.cluster, &theirs.cluster);
+        let ours = &self.identity.cluster;
+        let theirs_cluster = &theirs.cluster;
         let joins = theirs.purpose == Purpose::Join;
         if ours != theirs_cluster && !(joins && (ours.is_empty() || theirs_cluster.is_empty())) {
             let ours = self.identity.cluster.clone();

@@ -118,7 +118,8 @@ impl Archive {
     ) -> Result<Vec<Object>, Failure> {
         let prefix = format!("{}/", self.shard);
         let after = from.map(|position| format!("{prefix}{}", kind.name_before(position)));
-        let (mut objects, mut is_old) = (Vec::new(), false);
+        let mut objects = Vec::new();
+        let mut is_old = false;
         let mut visit = |path: &str, bytes| {
             let name = path.strip_prefix(&prefix).unwrap_or_default();
             match Object::parse(name) {

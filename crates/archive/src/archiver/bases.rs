@@ -37,11 +37,13 @@ const UPKEEP_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const UPKEEP_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) fn run(shared: &Shared) {
-    let (mut base_warnings, mut upkeep_warnings) =
-        (Warnings::new("making a base backup"), Warnings::new("checking for missing and expired objects"));
+    let mut base_warnings = Warnings::new("making a base backup");
+    let mut upkeep_warnings = Warnings::new("checking for missing and expired objects");
     let shortest = shared.base_interval.min(shared.retention_period.unwrap_or(Duration::MAX));
     let upkeep_interval = (shortest / 4).clamp(UPKEEP_INTERVAL_MIN, UPKEEP_INTERVAL_MAX);
-    let (mut failure_pause, mut last_upkeep, mut retained) = (FAILURE_PAUSE, Instant::now(), None);
+    let mut failure_pause = FAILURE_PAUSE;
+    let mut last_upkeep = Instant::now();
+    let mut retained = None;
     while shared.pause(POLL_INTERVAL) {
         let is_due = shared.progress.lock().wants_base(shared.base_interval.as_millis() as u64);
         let made = is_due.then(|| make_base(shared));

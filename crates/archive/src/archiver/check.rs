@@ -44,7 +44,8 @@ impl ArchiveCheck {
         // A reference depends on the objects of another shard, which this archiver doesn't watch.
         let is_own = |object: &Object| object.recipients == shared.recipients && object.parent.is_none();
         let listing = shared.archive.list(Target::Newest, is_own)?;
-        let (all, own) = (listing.timelines(|_| true), listing.timelines(is_own));
+        let all = listing.timelines(|_| true);
+        let own = listing.timelines(is_own);
         let Some(((timeline, all), (_, own))) = all.newest().zip(own.newest()) else {
             return Ok(ArchiveCheck::default());
         };

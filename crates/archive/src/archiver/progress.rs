@@ -225,7 +225,8 @@ mod tests {
 
     #[test]
     fn a_base_from_another_history_is_rejected() {
-        let (mut history_check, base) = (HistoryCheck::default(), object(Kind::Base, 1, 5));
+        let mut history_check = HistoryCheck::default();
+        let base = object(Kind::Base, 1, 5);
         history_check.on_read(base.timeline, base.last);
         history_check.watch(Some(Index(0)..=Index(u64::MAX)));
         history_check.on_read(base.timeline, object(Kind::Log, 1, 6).last);

@@ -264,7 +264,8 @@ impl Reader<'_> {
             }
             (None, &Stage::Splitting(split), now) if now != Some(split) => self.stage = Stage::Undecided,
             (None, &Stage::Splitting(split), _) => {
-                let (cut, found) = (stream.seek(split.cut, 0)?, stream.seek(Index(split.cut.0 + 1), 0)?);
+                let cut = stream.seek(split.cut, 0)?;
+                let found = stream.seek(Index(split.cut.0 + 1), 0)?;
                 match split.reference(self.shared, self.timeline, cut, found) {
                     Some(base) => {
                         self.spool.add(Job::Reference(base));
@@ -303,8 +304,8 @@ impl Reader<'_> {
         if !self.spool.is_empty() {
             return;
         }
-        let (awaited, elapsed) =
-            (self.shared.progress.lock().history_check.awaited(), self.last_job.elapsed());
+        let awaited = self.shared.progress.lock().history_check.awaited();
+        let elapsed = self.last_job.elapsed();
         let is_awaited =
             Some(self.cutter.last_cut().index) < awaited && awaited <= Some(self.cutter.last().index);
         // A timeline with only an end would look as if its objects were lost.

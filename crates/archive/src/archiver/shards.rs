@@ -148,7 +148,8 @@ impl<'a> Archivers<'a> {
     }
 
     fn follow_map(&mut self) -> Result<(), Failure> {
-        let (given, deadline) = (&self.args.client.servers, Instant::now() + CLUSTER_TIMEOUT);
+        let given = &self.args.client.servers;
+        let deadline = Instant::now() + CLUSTER_TIMEOUT;
         // For a cluster of one shard, this is the only request, and it needs no new connection.
         let identity =
             Identity::from_reply(self.servers.call(&["PONTOON", "ID"], Patience::Poll, deadline)?);
@@ -193,7 +194,8 @@ fn visit_new_servers(servers: Vec<String>, access: &Access) {
     // The shard's archiver reports its outages.
     let Ok(Ok(ServerStatus { members, .. })) = reply.map(info::decode) else { return };
     shards::in_parallel(members.iter().filter(|member| member.role == MemberRole::ForSplit), |member| {
-        let (server, deadline) = (&member.client, Instant::now() + DEAD_AFTER);
+        let server = &member.client;
+        let deadline = Instant::now() + DEAD_AFTER;
         let opened = Connection::open(server, access, deadline);
         if let Err(reason) = opened.and_then(|mut new| new.call(&["PONTOON", "LOG"], deadline)) {
             tracing::debug!(server, %reason, "cannot read the log from a server that is waiting for a split");

@@ -44,7 +44,8 @@ impl Split {
     ) -> Option<Object> {
         let precedes = |a: Moment, b: Moment| a.index <= b.index && a.clock() <= b.clock();
         let begun = Instant::now();
-        let (mut reached, mut since) = (None, begun);
+        let mut reached = None;
+        let mut since = begun;
         loop {
             let objects = objects(shared, self.parent, Target::Before(found.index));
             let has_cut = |object: &&Object| precedes(object.first, cut) && precedes(cut, object.last);

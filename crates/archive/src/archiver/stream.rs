@@ -98,7 +98,9 @@ impl<'a> Stream<'a> {
 
     /// Reads up to an entry that the server has applied. Returns its moment with this offset.
     pub(super) fn seek(&mut self, index: Index, offset_ms: i64) -> Result<Moment, ConnectionError> {
-        let (mut last, mut term, mut clock) = (Index(0), Term(0), ClusterTime(0));
+        let mut last = Index(0);
+        let mut term = Term(0);
+        let mut clock = ClusterTime(0);
         while self.last < Some(index) || self.rest.first().is_some_and(|next| next.index <= index) {
             let Event::Entries(mut entries) = self.next()? else { continue };
             self.rest = entries.split_off(entries.partition_point(|entry| entry.index <= index));

@@ -35,7 +35,8 @@ impl Effects {
         machine: &mut Machine<S>,
         entry: &Entry,
     ) -> Result<Vec<Write>, StoreError> {
-        let (before, context) = (machine.view(), machine.read_context());
+        let before = machine.view();
+        let context = machine.read_context();
         machine.apply_for(None, slice::from_ref(entry))?;
         let touches = mem::take(&mut *self.touches.lock());
         let is_written = touches
@@ -43,7 +44,9 @@ impl Effects {
             .any(|touch| matches!(touch, Touch::Write(key) if glob::matches(&self.pattern, key)));
         let mut writes = Vec::new();
         for touches in touches.chunk_by(|_, next| !matches!(next, Touch::Request(_))) {
-            let (mut changed, mut expiries, mut is_flushed) = (BTreeSet::new(), Vec::new(), false);
+            let mut changed = BTreeSet::new();
+            let mut expiries = Vec::new();
+            let mut is_flushed = false;
             for touch in touches {
                 match touch {
                     Touch::Write(key) if glob::matches(&self.pattern, key) => {

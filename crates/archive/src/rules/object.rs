@@ -152,8 +152,18 @@ impl Kind {
 impl Object {
     /// An object without contents.
     pub fn empty(kind: Kind, timeline: Timeline, first: Moment, last: Moment) -> Object {
-        let (checksum, recipients) = (xxhash_rust::xxh3::xxh3_64(&[]), Recipients::default());
-        Object { kind, timeline, first, last, parent: None, replay_ms: 0, bytes: 0, checksum, recipients }
+        let checksum = xxhash_rust::xxh3::xxh3_64(&[]);
+        Object {
+            kind,
+            timeline,
+            first,
+            last,
+            parent: None,
+            replay_ms: 0,
+            bytes: 0,
+            checksum,
+            recipients: Recipients::default(),
+        }
     }
 
     /// Returns the object's sort key in a listing.

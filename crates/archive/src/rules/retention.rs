@@ -33,7 +33,9 @@ impl Retention {
                 && own_unix_ms.abs_diff(base.last.unix_ms) >= keep_ms
         };
         let old = bases.iter().take_while(is_old).count();
-        let (mut later, mut age_ms, mut long_pause_ms) = (cluster_now, 0, 0);
+        let mut later = cluster_now;
+        let mut age_ms = 0;
+        let mut long_pause_ms = 0;
         for (at, base) in bases.iter().enumerate().rev() {
             let pause_ms = later.0.saturating_sub(base.last.clock().0);
             age_ms += match pause_ms > interval_ms.saturating_mul(2) {

@@ -182,7 +182,8 @@ impl Bucket {
 
 impl Store for Bucket {
     fn put(&self, name: &str, contents: &File) -> io::Result<()> {
-        let (path, bytes) = (self.path(name), contents.metadata()?.len());
+        let path = self.path(name);
+        let bytes = contents.metadata()?.len();
         if bytes <= PART_BYTES {
             return self
                 .upload(bytes, self.put_client.put(&path, read_part(contents, 0, bytes)?.into()))

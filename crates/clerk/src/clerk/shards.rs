@@ -35,7 +35,8 @@ impl Clerk {
     ///
     /// Fails if any shard is unreachable.
     pub async fn shards(&self) -> Result<Vec<Clerk>, ClerkError> {
-        let (mut shards, mut next) = (Vec::new(), Some(Slot::default()));
+        let mut shards = Vec::new();
+        let mut next = Some(Slot::default());
         while let Some(first) = next {
             let shard = Clerk { shard: Some(ShardId(first)), ..self.clone() };
             next = Slot::new(shard.slots().await?.last.max(first).number() + 1);

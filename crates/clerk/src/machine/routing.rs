@@ -125,7 +125,8 @@ impl ClerkMachine {
             true => self.outputs = shard.pool.outputs(),
             false => self.outputs.extend(shard.pool.outputs()),
         }
-        let (maps, leaving) = (mem::take(&mut shard.maps), mem::take(&mut shard.leaving));
+        let maps = mem::take(&mut shard.maps);
+        let leaving = mem::take(&mut shard.leaving);
         for map in maps {
             self.learn(&map, now);
         }

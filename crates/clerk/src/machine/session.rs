@@ -129,7 +129,8 @@ impl Open {
     }
 
     pub(super) fn check(&self, window: usize) {
-        let (ack, next_seq) = (self.ack(), self.next_seq);
+        let ack = self.ack();
+        let next_seq = self.next_seq;
         assert!(next_seq <= ack + window as u64, "seq {next_seq} is outside of the window from {ack}");
     }
 }
@@ -147,7 +148,8 @@ impl Shard {
             if let Disposition::Result(value) = disposition
                 && let Some(sid) = session_id(&value)
             {
-                let (id, request) = (RequestId::CloseSession(sid), WireRequest::CloseSession { sid });
+                let id = RequestId::CloseSession(sid);
+                let request = WireRequest::CloseSession { sid };
                 self.pool.send(connection, id, request);
             }
             return;

@@ -204,7 +204,8 @@ impl Shard {
             return Some(Next::Retry(call));
         }
         let has_room = self.active < self.options.inflight_max;
-        let (read, write) = (self.queues.read(&self.calls), self.queues.write(&self.calls));
+        let read = self.queues.read(&self.calls);
+        let write = self.queues.write(&self.calls);
         // An older write goes first. Otherwise, an unbroken stream of reads would hold it up.
         let write_is_next = write.is_some_and(|write| read.is_none_or(|read| write < read))
             && matches!(&self.session, Session::Open(open) if open.has_room(self.options.inflight_max));

@@ -47,7 +47,9 @@ impl WireRequest {
         match self {
             WireRequest::Plain(command) => encode_request(command, out),
             WireRequest::Once { sid, seq, ack, command } => {
-                let (sid, seq, ack) = (sid.to_string(), seq.to_string(), ack.to_string());
+                let sid = sid.to_string();
+                let seq = seq.to_string();
+                let ack = ack.to_string();
                 let mut words: Vec<&[u8]> = Vec::with_capacity(4 + command.len());
                 words.extend([&b"ONCE"[..], sid.as_bytes(), seq.as_bytes(), ack.as_bytes()]);
                 words.extend(command.iter().map(|word| &word[..]));

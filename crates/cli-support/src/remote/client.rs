@@ -261,8 +261,11 @@ impl ShardClient {
         timeouts: &Timeouts,
         work: impl FnOnce(Attempt) -> Result<T, ConnectionError>,
     ) -> Result<T, ConnectionError> {
-        let (server, now, is_new) = (&*self.addresses[0], Instant::now(), self.connection.is_none());
-        let (alive_by, deadline) = (now + timeouts.alive, now + timeouts.total);
+        let server = &*self.addresses[0];
+        let now = Instant::now();
+        let is_new = self.connection.is_none();
+        let alive_by = now + timeouts.alive;
+        let deadline = now + timeouts.total;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
             None if self.is_visitor => Connection::visit(server, &self.access, deadline)?,

@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn an_earlier_error_does_not_hide_the_current_one() {
         let errors = ["connection refused", "wrong password"];
-        let (mut left, mut shown) = (errors.into_iter(), Vec::new());
+        let mut left = errors.into_iter();
+        let mut shown = Vec::new();
         let check = || left.next().map_or(Ok(()), |error| Err(Unmet::Unanswered(Failure::new(error))));
         let deadline = Instant::now() + Duration::from_secs(600);
         wait_until(deadline, |reason| shown.push(reason.to_string()), check).unwrap();

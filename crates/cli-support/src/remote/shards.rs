@@ -159,7 +159,8 @@ fn is_direct(address: &str, access: &Access) -> bool {
 /// Merges an answer into the known addresses. A shard knows its own servers best.
 fn learn(addresses: &mut BTreeMap<ShardId, Vec<String>>, answer: &Shards) {
     for shard in answer.map.shards() {
-        let (known, told) = (addresses.entry(shard).or_default(), answer.map.servers(shard));
+        let known = addresses.entry(shard).or_default();
+        let told = answer.map.servers(shard);
         if known.is_empty() || (shard == answer.own && !told.is_empty()) {
             *known = told.to_vec();
         }
@@ -229,7 +230,8 @@ pub fn in_parallel<S: Send, T: Send>(
 /// Returns an error if any shard failed. The message has one line per failed shard, and the highest
 /// exit code is used.
 pub fn all_of<T>(shards: &[Shard], results: Vec<Result<T, Failure>>) -> Result<Vec<T>, Failure> {
-    let (mut done, mut failures) = (Vec::new(), Vec::new());
+    let mut done = Vec::new();
+    let mut failures = Vec::new();
     for (shard, result) in shards.iter().zip(results) {
         match result {
             Ok(value) => done.push(value),

@@ -53,7 +53,8 @@ impl Progress {
         let (sender, dropped) = crossbeam_channel::bounded(0);
         let shared = bar.clone();
         let reporter = thread::spawn(move || {
-            let (bar, is_terminal) = (shared, !ProgressDrawTarget::stderr().is_hidden());
+            let bar = shared;
+            let is_terminal = !ProgressDrawTarget::stderr().is_hidden();
             let interval = if is_terminal { DRAW_INTERVAL } else { LINE_INTERVAL };
             while dropped.recv_timeout(interval) == Err(RecvTimeoutError::Timeout) {
                 if !is_terminal {

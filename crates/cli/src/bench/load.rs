@@ -129,7 +129,8 @@ impl Load {
         now: Instant,
         stats: &mut Stats,
     ) -> Option<Instant> {
-        let (first, due) = (*started, phase.pace.due(now));
+        let first = *started;
+        let due = phase.pace.due(now);
         let connections = self.slots.len() as u64;
         // A connection sends all its due requests, so each connection needs only one call.
         for request in first..due.min(first + connections) {
@@ -200,7 +201,8 @@ impl Slot {
 /// The shards among which the connections are divided, with the servers to use. Without
 /// `--cluster`, the given servers get all keys, because they may be proxies.
 fn targets(args: &BenchArgs) -> Result<Vec<Shard>, Failure> {
-    let (servers, access) = (&args.client.servers, args.client.access()?);
+    let servers = &args.client.servers;
+    let access = args.client.access()?;
     if !args.cluster {
         return Ok(vec![Shard::unsharded(servers.clone(), access)]);
     }
@@ -237,7 +239,8 @@ fn connect(
     number: usize,
     values: &Rc<Values>,
 ) -> Result<Pipeline, Failure> {
-    let (at, number_in_shard) = (number % shards.len(), number / shards.len());
+    let at = number % shards.len();
+    let number_in_shard = number / shards.len();
     let Shard { slots, servers, access, .. } = &shards[at];
     let server = &servers[number_in_shard % servers.len()];
     let failed =

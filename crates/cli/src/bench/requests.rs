@@ -39,7 +39,8 @@ const PIECE_BYTES: usize = 50;
 impl Values {
     pub fn new(value_bytes: usize) -> Values {
         let mut random = Xoshiro256StarStar::seed_from_u64(0);
-        let (mut pool, mut piece) = (Vec::new(), [0; PIECE_BYTES]);
+        let mut pool = Vec::new();
+        let mut piece = [0; PIECE_BYTES];
         while pool.len() < VALUE_STARTS + value_bytes {
             random.fill_bytes(&mut piece);
             pool.extend_from_slice([piece; 2].as_flattened());

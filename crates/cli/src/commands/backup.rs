@@ -122,7 +122,8 @@ fn check_target(path: &Path, keep: Option<u16>) -> Result<(), Failure> {
 fn report(backup: &mut Incoming, bytes: u64, freshness: Freshness, started: Instant) {
     backup.confirm();
     let Incoming { entry, server, slots, .. } = &*backup;
-    let (size, seconds) = (ByteSize(bytes), started.elapsed().as_secs_f64());
+    let size = ByteSize(bytes);
+    let seconds = started.elapsed().as_secs_f64();
     let shard = if *slots == SlotRange::ALL { String::new() } else { format!("shard {}: ", slots.shard()) };
     // An error doesn't matter: stderr may be closed.
     let _ =

@@ -56,7 +56,8 @@ pub fn run(CertArgs { subjects, dir, days }: CertArgs) -> Result<(), Failure> {
 impl Authority {
     /// Loads the directory's CA, or creates one.
     fn open(directory: PathBuf) -> Result<Authority, Failure> {
-        let (file, key_file) = (directory.join("ca.pem"), directory.join("ca.key"));
+        let file = directory.join("ca.pem");
+        let key_file = directory.join("ca.key");
         let exists = file.try_exists().map_err(failed("read", &file))?;
         if exists && !key_file.exists() {
             let reason = "ca.key is missing; restore it, or choose another --dir for a new CA";

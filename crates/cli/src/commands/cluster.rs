@@ -61,7 +61,8 @@ pub fn remove_server(args: RemoveServerArgs) -> Result<(), Failure> {
 /// Stops a server, or all servers one by one.
 pub fn drain(args: DrainArgs) -> Result<(), Failure> {
     let DrainArgs { id, all, yes, only, call } = args;
-    let (shards, timeout) = (shards_to_change(&call)?, call.timeout.0);
+    let shards = shards_to_change(&call)?;
+    let timeout = call.timeout.0;
     if !all {
         return drain_shard(&shards::select(shards, only.shard)?, id, yes, timeout);
     }
@@ -72,7 +73,8 @@ pub fn drain(args: DrainArgs) -> Result<(), Failure> {
 }
 
 fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> Result<(), Failure> {
-    let (mut cluster, all) = (AdminClient::of_shard(shard, timeout), id.is_none());
+    let mut cluster = AdminClient::of_shard(shard, timeout);
+    let all = id.is_none();
     let mut members = cluster.members()?;
     // Health checks don't cover standbys, so a faulty one must not get ahead of the other servers.
     members.sort_by_key(|member| member.role == MemberRole::Standby);

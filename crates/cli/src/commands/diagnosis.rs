@@ -22,7 +22,10 @@ use crate::args::{DoctorArgs, SlowArgs};
 pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {
     let shards = find_shards(&args.call)?;
     let exams = shards::in_parallel(&shards, |shard| examine(shard, &args));
-    let (mut text, mut is_well, mut answering, mut problems) = (String::new(), true, Vec::new(), Vec::new());
+    let mut text = String::new();
+    let mut is_well = true;
+    let mut answering = Vec::new();
+    let mut problems = Vec::new();
     let mut unprotected = Vec::new();
     for (shard, exam) in shards.iter().zip(exams) {
         match exam {
@@ -136,8 +139,9 @@ fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {
         if let Some((end, _)) = words.char_indices().nth(REQUEST_CHARS_MAX) {
             words.replace_range(end.., "...");
         }
-        let (age, ms, cause_ms) =
-            (age(request.age_ms / 1000), request.time_us / 1000, request.cause_us / 1000);
+        let age = age(request.age_ms / 1000);
+        let ms = request.time_us / 1000;
+        let cause_ms = request.cause_us / 1000;
         format!("{age:>7} ago {ms:>5} ms  {words}: {cause_ms} ms {}\n", request.cause)
     };
     let shown = if wants_slowest { &report.slowest } else { &report.requests };
@@ -148,7 +152,8 @@ fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {
     if let Some(slowest) = report.slowest.first()
         && shown.iter().all(|request| request.time_us < slowest.time_us)
     {
-        let (age, ms) = (age(slowest.age_ms / 1000), slowest.time_us / 1000);
+        let age = age(slowest.age_ms / 1000);
+        let ms = slowest.time_us / 1000;
         text.push_str(&format!("{age} ago, a request took {ms} ms: use --slowest to see it\n"));
     }
     text.extend(

@@ -83,7 +83,8 @@ pub fn init(args: InitArgs) -> Result<(), Failure> {
 }
 
 pub fn verify(args: VerifyArgs) -> Result<(), Failure> {
-    let (location, store) = (&args.location, args.location.open()?);
+    let location = &args.location;
+    let store = args.location.open()?;
     match Source::at(location, &*store)? {
         Source::Archive => {
             for (findings, text) in
@@ -120,7 +121,8 @@ fn verify_path(path: &Path) -> Result<(), Failure> {
         server.check_revision(members.limits.level).map_err(Failure::new)?;
         warn_of_mismatch(&members, server.owner.node);
         check_findings(&findings, "start the server, and remove them with DEL")?;
-        let (index, later) = (server.applied.index, server.last().1.0 - server.applied.index.0);
+        let index = server.applied.index;
+        let later = server.last().1.0 - server.applied.index.0;
         output::print_line(format_args!(
             "intact: server {} of cluster {:?}, state {index}:{hash:032x}, {later} later log entries",
             server.owner.node, server.owner.cluster
@@ -247,7 +249,8 @@ fn restore_shards(
         }
         loaded.push((restoring, sentence, data));
     }
-    let (mut id, count) = (args.new_id, loaded.len());
+    let mut id = args.new_id;
+    let count = loaded.len();
     for (number, (mut restoring, sentence, data)) in (1..).zip(loaded) {
         if args.keep_ttls {
             restoring.keep_ttls(now_ms()).map_err(Failure::new)?;
@@ -301,7 +304,8 @@ fn load_backup(
     let progress = Progress::new("restoring", bytes, Unit::Bytes);
     let input = progress.reader(input.map_err(|error| failed(error.into()))?);
     let backup = BackupReader::new(io::BufReader::with_capacity(1 << 20, input), GROUP).map_err(failed)?;
-    let (made, entry) = (utc(backup.header().time_ms / 1000), backup.applied().index);
+    let made = utc(backup.header().time_ms / 1000);
+    let entry = backup.applied().index;
     let restoring = Restoring::load(backup, data, GROUP).map_err(|error| not_restored(location, error))?;
     Ok((restoring, format!("restored the backup taken at {made}, log entry {entry}")))
 }

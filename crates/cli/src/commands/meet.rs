@@ -79,7 +79,9 @@ fn gather(servers: &[String], access: &Access, timeout: Duration) -> Result<Vec<
         let known = shards::find(std::slice::from_ref(server), access, Instant::now() + timeout)?;
         Ok::<_, Failure>((identity, known))
     });
-    let (mut named, mut others, mut first) = (BTreeMap::new(), BTreeMap::new(), None);
+    let mut named = BTreeMap::new();
+    let mut others = BTreeMap::new();
+    let mut first = None;
     for (server, answer) in servers.iter().zip(answers) {
         let (identity, known) =
             answer.map_err(|reason| Failure::new(format_args!("nothing was done: {server}: {reason}")))?;

@@ -30,7 +30,8 @@ use super::{
 use crate::args::MismatchArgs;
 
 pub fn run(args: MismatchArgs) -> Result<(), Failure> {
-    let (shards, timeout) = (shards_to_change(&args.call)?, args.call.timeout.0);
+    let shards = shards_to_change(&args.call)?;
+    let timeout = args.call.timeout.0;
     if !args.dismiss && args.trust.is_none() {
         let shards = shards::narrow(shards, args.only.shard)?;
         let results = shards.iter().map(|shard| compare(shard, args.limit, timeout)).collect();
@@ -131,7 +132,8 @@ struct Differences {
 impl Differences {
     fn find(replicas: &mut [Replica], keys_max: usize) -> Result<Differences, Failure> {
         let progress = Progress::new("comparing", None, Unit::Items);
-        let (mut found, mut next) = (Differences::default(), Some(Bytes::new()));
+        let mut found = Differences::default();
+        let mut next = Some(Bytes::new());
         while let Some(from) = next {
             let pages = shards::in_parallel(&mut *replicas, |replica| replica.page(&from));
             let pages = pages.into_iter().collect::<Result<Vec<Page>, Failure>>()?;
@@ -180,7 +182,8 @@ struct Page {
 impl Replica {
     /// Connects to a member, and waits until it has reached the entry.
     fn open(member: &Member, shard: &Shard, entry: i64, timeout: Duration) -> Result<Replica, Failure> {
-        let (id, addresses) = (member.id, vec![member.client.clone()]);
+        let id = member.id;
+        let addresses = vec![member.client.clone()];
         match &info::ask_all(addresses.clone(), &shard.access)[0] {
             (_, Ok(status)) if status.node_id == id => {}
             (_, Ok(status)) => return Err(Failure::new(another_answers(member, status.node_id))),

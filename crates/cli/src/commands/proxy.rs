@@ -60,7 +60,8 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         .admin_listen
         .map(|at| bind_port(&at, args.reuse_port).map_err(|error| unusable(&at, "--admin-listen", &error)));
     let admin = admin.transpose()?;
-    let (signals, (signaled, stop)) = (signals::listen()?, oneshot::channel::<()>());
+    let signals = signals::listen()?;
+    let (signaled, stop) = oneshot::channel::<()>();
     let parent = args.stop_on_stdin_eof.then(stdin_end).transpose()?.unwrap_or_else(never);
     threads::spawn("pontoon-stop", move || {
         select! { recv(signals) -> _ => {}, recv(parent) -> _ => {} }

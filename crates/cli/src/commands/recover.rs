@@ -66,7 +66,8 @@ pub fn run(args: RecoverArgs) -> Result<(), Failure> {
              start a majority of the old servers instead, or add --accept-loss",
         ));
     }
-    let (own, (term, index)) = (survivor.owner.node, survivor.last());
+    let own = survivor.owner.node;
+    let (term, index) = survivor.last();
     check_majority_is_gone(&membership, &members, own)?;
     if members.limits.cluster_mode == ClusterMode::Strict && args.slots.is_none() {
         return Err(may_have_split(members.slots));
@@ -92,7 +93,8 @@ pub fn run(args: RecoverArgs) -> Result<(), Failure> {
 /// Names any request on which the calling thread is stuck, until the result is dropped. A request
 /// that has stalled the servers may be in the log more than once.
 fn report_stalls() -> Result<Sender<()>, Failure> {
-    let (cursor, (watch, ended)) = (ApplyCursor::current(), bounded(0));
+    let cursor = ApplyCursor::current();
+    let (watch, ended) = bounded(0);
     threads::spawn("pontoon-watch", move || {
         let mut previous = None;
         while ended.recv_timeout(STALL_INTERVAL) == Err(RecvTimeoutError::Timeout) {

@@ -89,8 +89,11 @@ fn serve(mut settings: Settings, signals: &Receiver<Signal>, stop_on_stdin_eof: 
 
 fn wait(signals: &Receiver<Signal>, parent: Option<Receiver<()>>, server: &Server) -> End {
     let parent = parent.unwrap_or_else(crossbeam_channel::never);
-    let (failed, refused, stop_requested) = (server.failed(), server.refused(), server.stop_requested());
-    let (watchdog, collect) = (Watchdog::new(), tick(COLLECT_INTERVAL));
+    let failed = server.failed();
+    let refused = server.refused();
+    let stop_requested = server.stop_requested();
+    let watchdog = Watchdog::new();
+    let collect = tick(COLLECT_INTERVAL);
     let unknown = |_| "the server stopped unexpectedly: see its log".to_string();
     loop {
         select! {

@@ -164,7 +164,8 @@ fn check_parent(shard: &Shard, at: Slot, begun: u64) -> Result<(), Unmet> {
 
 /// Describes a new server's progress. The parent has applied `wanted` entries.
 fn describe(server: &Member, wanted: u64, access: &Access) -> String {
-    let (id, access) = (server.id, Access { shard: None, ..access.clone() });
+    let id = server.id;
+    let access = Access { shard: None, ..access.clone() };
     match Probe::new(server.client.clone(), access).ask::<ServerStatus>(STATUS, ANSWER_TIMEOUT) {
         Ok(status) if status.applied_index >= wanted => format!("server {id} has the data"),
         Ok(status) => format!("server {id} is {} entries behind", wanted - status.applied_index),

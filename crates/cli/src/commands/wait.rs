@@ -38,7 +38,8 @@ struct Watch {
 }
 
 pub fn run(WaitArgs { safe_to_stop, only, call }: WaitArgs) -> Result<(), Failure> {
-    let (given, access) = (call.client.servers.clone(), call.client.access()?);
+    let given = call.client.servers.clone();
+    let access = call.client.access()?;
     let deadline = Instant::now() + call.timeout.0;
     let find = || {
         // Don't spend the whole timeout on an unresponsive server, because another may start in the
@@ -56,7 +57,8 @@ pub fn report_health(shards: &[Shard], goal: Goal, timeout: Duration) -> Result<
     let mut watches: Vec<_> = shards.iter().map(|shard| Watch::of(shard, goal)).collect();
     let deadline = Instant::now() + timeout;
     let check = || {
-        let (mut verdicts, mut reasons) = (Vec::new(), Vec::new());
+        let mut verdicts = Vec::new();
+        let mut reasons = Vec::new();
         for (shard, check) in
             shards.iter().zip(shards::in_parallel(&mut watches, |watch| watch.check(deadline)))
         {

@@ -70,7 +70,8 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         ));
     }
     let (join, advertise) = contacts(&raw, &peer_listen)?;
-    let (shard, purpose) = (shard(&raw)?, purpose(&raw)?);
+    let shard = shard(&raw)?;
+    let purpose = purpose(&raw)?;
     let (heartbeat_ticks, election_ticks) = ticks(&raw, defaults.heartbeat_ticks, defaults.election_ticks)?;
     let secrets = cluster_secrets(&raw, &initial_members, &peer_listen, password.is_some())?;
     let mut secrets = secrets.lines().map(str::to_string);
@@ -232,7 +233,8 @@ fn contacts(raw: &RawSettings, peer_listen: &str) -> Result<(Vec<String>, Option
             "--peers conflicts with the other membership flags: remove --join, --id and --cluster".into()
         );
     }
-    let (peers, own) = (list("--peers", peers)?, advertise.unwrap_or_else(|| peer_listen.to_string()));
+    let peers = list("--peers", peers)?;
+    let own = advertise.unwrap_or_else(|| peer_listen.to_string());
     if !peers.contains(&own) {
         return Err(format!(
             "--peers is missing this server's address {own}: list all servers, or fix --advertise"
@@ -309,7 +311,8 @@ fn cluster_secrets(
 
 /// Returns the `default` user's initial password, which follows its file.
 fn password(raw: &RawSettings) -> Result<Option<Reloaded<String>>, String> {
-    let (given, file) = (raw.password.clone(), raw.password_file.clone());
+    let given = raw.password.clone();
+    let file = raw.password_file.clone();
     if given.is_none() && file.is_none() {
         return Ok(None);
     }

@@ -305,7 +305,8 @@ fn create(dir: &Path, size: u16) -> Result<(), DirectoryError> {
 /// Replaces `cluster.toml` atomically.
 fn save(dir: &Path, cluster: &Cluster) -> Result<(), DirectoryError> {
     let text = toml::to_string(cluster).expect("numbers and strings are TOML");
-    let (new, path) = (dir.join("cluster.toml.new"), cluster_path(dir));
+    let new = dir.join("cluster.toml.new");
+    let path = cluster_path(dir);
     write(&new, &text)?;
     fs::rename(&new, &path).map_err(io("create", &path))
 }
@@ -355,7 +356,8 @@ mod tests {
     fn a_directory_keeps_its_name_and_secret() {
         let dir = tempfile::tempdir().unwrap();
         let first = Directory::open(dir.path(), 3, 1).unwrap();
-        let (id, secret) = (first.cluster_name().to_string(), fs::read(first.secret_file()).unwrap());
+        let id = first.cluster_name().to_string();
+        let secret = fs::read(first.secret_file()).unwrap();
         drop(first);
         let second = Directory::open(dir.path(), 3, 1).unwrap();
         assert_eq!((second.cluster_name(), fs::read(second.secret_file()).unwrap()), (id.as_str(), secret));

@@ -267,8 +267,9 @@ impl<'a> Report<'a> {
     fn welcome(&self, (leader, term): Leader, supervisor: &Supervisor) -> String {
         let binary = env::args().next().unwrap_or_else(|| "pontoon".to_string());
         let options = self.plan.client_options();
-        let (proxy, port, auth) =
-            (self.proxy, self.proxy.port(), if self.plan.password.is_some() { " -a PASSWORD" } else { "" });
+        let proxy = self.proxy;
+        let port = self.proxy.port();
+        let auth = if self.plan.password.is_some() { " -a PASSWORD" } else { "" };
         let servers: String = self.shards.iter().map(|shard| self.shard_lines(shard, supervisor)).collect();
         let has_other_ids = self.plan.ids().any(|node| self.other_id(node).is_some());
         let ids = if has_other_ids {

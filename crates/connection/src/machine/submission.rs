@@ -25,7 +25,8 @@ impl<S> ConnectionMachine<S> {
         timer.start(now);
         self.limit.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
         self.limit.on_command(request.command(), || host.admit_burst());
-        let (is_alone, spec) = (self.pipeline.is_empty(), timer.command);
+        let is_alone = self.pipeline.is_empty();
+        let spec = timer.command;
         let (number, request) = self.pipeline.submit(request, access, reply_protocol(host), timer);
         if is_alone {
             self.begin_fetch(number, spec, &request, host);

@@ -124,7 +124,8 @@ mod tests {
     }
 
     fn send(backlog: &mut Backlog, channel: &'static str, index: u64, bytes: usize) -> Position {
-        let (channel, text) = (channel.into(), vec![0; bytes].into());
+        let channel = channel.into();
+        let text = vec![0; bytes].into();
         backlog.push(
             &Message { index: Index(index), audience: Audience::Channel, channel, text },
             &Ledger::default(),

@@ -102,7 +102,8 @@ impl BlockedClients {
     /// consumer group waiting.
     pub fn count_keys(&self) -> (usize, usize) {
         let state = self.state.lock();
-        let (mut keys, mut of_groups) = ((0, None), (0, None));
+        let mut keys = (0, None);
+        let mut of_groups = (0, None);
         // The queues of a key are neighbors.
         for ((key, _), queue) in &state.queues {
             let is_of_group = queue.clients.first().is_some_and(|first| state.clients[first].keeps_turn);
@@ -130,13 +131,12 @@ impl BlockedClients {
         let queues = queues.into_iter().collect();
         let keeps_turn = sources.iter().any(|source| source.is_group);
         let takes = sources.iter().map(|source| source.takes).max().unwrap_or(1);
-        let (has_turn, has_looked) = (false, false);
         let client = Client {
             takes,
             queues,
             waker,
-            has_turn,
-            has_looked,
+            has_turn: false,
+            has_looked: false,
             keeps_turn,
             woken_in: None,
             cleared_in: None,

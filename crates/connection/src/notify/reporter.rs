@@ -119,7 +119,8 @@ impl Reporter {
         if self.unreported.is_empty() {
             let mut changes = self.subscribers.changes.lock();
             changes.reporter = Some(waker.clone());
-            (self.unreported, self.taken) = (mem::take(&mut changes.names), changes.last);
+            self.unreported = mem::take(&mut changes.names);
+            self.taken = changes.last;
         }
         if self.unreported.is_empty() && !is_due {
             return None;

@@ -100,7 +100,8 @@ impl Subscribers {
         for message in messages {
             // The locks are taken for each message separately, so that clients can subscribe in
             // between.
-            let (mut backlog, mailboxes) = (self.backlog.lock(), self.mailboxes.read());
+            let mut backlog = self.backlog.lock();
+            let mailboxes = self.mailboxes.read();
             let delivery = backlog.push(&message, &self.ledger);
             if !is_key_event(&message.channel) {
                 self.feed(&delivery);
@@ -225,7 +226,9 @@ fn patterns(mailboxes: &Mailboxes) -> impl Iterator<Item = (&(Topic, Bytes), &Ve
 /// expensive pattern are disconnected.
 fn matching<'a>(mailboxes: &'a Mailboxes, channel: &[u8]) -> Vec<(&'a Bytes, &'a Vec<Arc<Mailbox>>)> {
     let compared_max = COMPARED_MIN + COMPARED_PER_BYTE * channel.len() as u64;
-    let (mut found, mut compared, mut disconnected) = (Vec::new(), 0, 0);
+    let mut found = Vec::new();
+    let mut compared = 0;
+    let mut disconnected = 0;
     let mut most_expensive: (u64, &[Arc<Mailbox>]) = (0, &[]);
     for ((_, pattern), subscribers) in patterns(mailboxes) {
         if disconnected > 0 && subscribers.iter().all(|mailbox| mailbox.has_failed()) {

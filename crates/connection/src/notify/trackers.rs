@@ -96,7 +96,8 @@ impl Trackers {
     /// is exceeded, the oldest keys are invalidated.
     pub fn set_limits(&self, keys_max: usize, bytes_max: usize) {
         let mut table = self.table.lock();
-        (table.keys_max, table.bytes_max) = (Some(keys_max).filter(|max| *max > 0), Some(bytes_max));
+        table.keys_max = Some(keys_max).filter(|max| *max > 0);
+        table.bytes_max = Some(bytes_max);
         table.evict();
     }
 
@@ -124,7 +125,9 @@ impl Trackers {
     /// Invalidates the keys that a batch of entries has changed, and adds those that scripts of
     /// this server's clients have read.
     pub(crate) fn on_touches(&self, touches: Vec<Touch>) {
-        let (mut readers, mut writers, mut broadcasts) = (Vec::new(), BTreeSet::new(), Broadcasts::new());
+        let mut readers = Vec::new();
+        let mut writers = BTreeSet::new();
+        let mut broadcasts = Broadcasts::new();
         // Freed after the lock is released.
         let mut forgotten = Vec::new();
         let mut table = self.table.lock();
@@ -218,7 +221,9 @@ impl Trackers {
 impl Table {
     /// Returns the clients that cache the reads of a request, and those that skip its writes.
     fn recognize(&mut self, request: Fingerprint, broadcasts: &mut Broadcasts) -> (Vec<Id>, BTreeSet<Id>) {
-        let (mut readers, mut writers, mut mistaken) = (Vec::new(), BTreeSet::new(), Vec::new());
+        let mut readers = Vec::new();
+        let mut writers = BTreeSet::new();
+        let mut mistaken = Vec::new();
         for ((_, id), expected) in self.expected.range_mut((request, Id::MIN)..=(request, Id::MAX)) {
             readers.extend(expected.interest.reads.then_some(*id));
             if expected.executed == expected.sent {
@@ -243,9 +248,10 @@ impl Table {
         if let Some((_, clients)) = readers.get_mut(key) {
             *items += usize::from(clients.insert(id));
         } else {
-            let (key, number) =
-                (Bytes::copy_from_slice(key), by_number.last_key_value().map_or(0, |last| last.0 + 1));
-            (*items, *key_bytes) = (*items + 1, *key_bytes + key.len());
+            let key = Bytes::copy_from_slice(key);
+            let number = by_number.last_key_value().map_or(0, |last| last.0 + 1);
+            *items += 1;
+            *key_bytes += key.len();
             by_number.insert(number, key.clone());
             readers.insert(key, (number, BTreeSet::from([id])));
         }

@@ -72,7 +72,8 @@ impl InFlightLimit {
     /// Records that a request begins while this many others are in flight.
     pub(crate) fn on_submit(&mut self, in_flight: usize, now: Instant, timeout: Duration) {
         if in_flight == 0 {
-            (self.was_full, self.is_draining) = (false, false);
+            self.was_full = false;
+            self.is_draining = false;
             if self.answered_at.is_some_and(|at| now.duration_since(at) > timeout / LATE_DIVISOR) {
                 self.requests_max = self.requests_max.min(REQUESTS_FIRST);
             }
@@ -106,7 +107,8 @@ impl InFlightLimit {
             return;
         }
         if now.duration_since(submitted) > timeout / LATE_DIVISOR {
-            (self.requests_max, self.is_draining) = ((self.requests_max / 2).max(REQUESTS_MIN), true);
+            self.requests_max = (self.requests_max / 2).max(REQUESTS_MIN);
+            self.is_draining = true;
         } else if self.was_full {
             self.requests_max = (self.requests_max + 1).min(REQUESTS_MAX);
         }
@@ -133,7 +135,9 @@ mod tests {
         mut left: usize,
         cost: Duration,
     ) -> (Duration, usize) {
-        let (mut in_flight, mut longest, mut largest) = (VecDeque::new(), Duration::ZERO, 0);
+        let mut in_flight = VecDeque::new();
+        let mut longest = Duration::ZERO;
+        let mut largest = 0;
         loop {
             while left > 0 && limit.has_room(in_flight.len()) {
                 limit.on_submit(in_flight.len(), *now, TIMEOUT);
@@ -150,7 +154,8 @@ mod tests {
 
     #[test]
     fn a_slow_burst_stays_below_half_of_the_timeout() {
-        let (mut limit, mut now) = (InFlightLimit::default(), Instant::now());
+        let mut limit = InFlightLimit::default();
+        let mut now = Instant::now();
         for cost_ms in 1..=10 {
             let (_, largest) = burst(&mut limit, &mut now, 10_000, Duration::from_micros(10));
             assert_eq!(largest, REQUESTS_MAX, "a quick burst raises the limit");
@@ -162,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_limit_that_is_not_reached_does_not_grow() {
-        let (mut limit, mut now) = (InFlightLimit::default(), Instant::now());
+        let mut limit = InFlightLimit::default();
+        let mut now = Instant::now();
         for _ in 0..100 {
             burst(&mut limit, &mut now, 10, Duration::from_micros(10));
         }

@@ -176,7 +176,8 @@ fn a_local_read_never_overtakes_an_earlier_request() {
 
 #[test]
 fn unordered_replies_tell_the_proxy_where_they_belong() {
-    let (mut pipeline, mut output) = (Pipeline { first: u32::MAX, ..Pipeline::default() }, BytesMut::new());
+    let mut pipeline = Pipeline { first: u32::MAX, ..Pipeline::default() };
+    let mut output = BytesMut::new();
     let [slow, fast] = [(); 2].map(|()| {
         let request = Request::UnorderedRead { command: get(), is_recent: false };
         let timer = RequestTimer::new(get().spec(), Vec::new());

@@ -224,7 +224,8 @@ impl Notice {
 
     /// Encodes a [`Notice::Messages`] without joining the pieces of its text.
     pub(crate) fn encode_messages(position: Position, pieces: &[Bytes], output: &mut impl Sink) {
-        let (position, bytes) = (position.0.to_string(), pieces.iter().map(Bytes::len).sum::<usize>());
+        let position = position.0.to_string();
+        let bytes = pieces.iter().map(Bytes::len).sum::<usize>();
         output.text().extend_from_slice(START);
         write!(output.text(), "*3\r\n+messages\r\n${}\r\n{position}\r\n${bytes}\r\n", position.len())
             .expect("a buffer takes all");
@@ -235,7 +236,8 @@ impl Notice {
     /// Decodes a frame from a server. Returns `None` if the frame isn't a notice.
     pub fn decode(frame: &[u8]) -> Option<Result<Notice, UnknownNotice>> {
         let mut array = BytesMut::from(frame.strip_prefix(START)?);
-        let (bytes, limits) = (frame.len(), ReplyLimits::default());
+        let bytes = frame.len();
+        let limits = ReplyLimits::default();
         let limits =
             ReplyLimits { elements_max: bytes, bulk_bytes_max: bytes, reply_bytes_max: bytes, ..limits };
         let array = ReplyParser::new(limits).parse(&mut array).ok().flatten();

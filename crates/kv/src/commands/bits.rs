@@ -138,7 +138,9 @@ fn bitpos(call: &mut Call) -> Result<Reply, Failure> {
         return Ok(Reply::Integer(-1));
     }
     // All bits before `bit` differ from the wanted one.
-    let (skipped, mut bit, mut is_found) = (if wanted { 0 } else { 0xff }, bits.start, false);
+    let skipped = if wanted { 0 } else { 0xff };
+    let mut bit = bits.start;
+    let mut is_found = false;
     call.visit_stored(&value, bits.start / 8..bits.end.div_ceil(8), &mut |call, base, text| {
         call.spend_on_elements(text.len() as u64 / 8)?;
         if bit < base * 8 && !wanted {
@@ -332,7 +334,8 @@ impl Operation {
     fn set(&self, text: &mut [u8], base: u64, value: i128) {
         for position in 0..self.bits {
             let at = self.offset + position;
-            let (byte, mask) = (&mut text[(at / 8 - base) as usize], 0x80 >> (at % 8));
+            let byte = &mut text[(at / 8 - base) as usize];
+            let mask = 0x80 >> (at % 8);
             if value >> (self.bits - 1 - position) & 1 == 1 { *byte |= mask } else { *byte &= !mask }
         }
     }

@@ -93,8 +93,10 @@ pub(crate) fn seal(payload: &mut Vec<u8>) {
 /// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds] [FREQ frequency]`
 fn restore(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
-    let (mut replaces, mut is_absolute) = (false, false);
-    let (mut has_idle_time, mut has_frequency) = (false, false);
+    let mut replaces = false;
+    let mut is_absolute = false;
+    let mut has_idle_time = false;
+    let mut has_frequency = false;
     let mut options = call.options(3);
     while let Some(option) = options.next() {
         match &*option {

@@ -31,7 +31,8 @@ impl Command {
 /// `EVICT key revision [key revision]...`, with revisions as 8 big-endian bytes. Anything may have
 /// changed since the victims were picked, so the settings and the size are checked again.
 fn evict(call: &mut Call) -> Result<Reply, Failure> {
-    let (quota, mut evicted) = (call.limits().quotas.of(call.database()), 0);
+    let quota = call.limits().quotas.of(call.database());
+    let mut evicted = 0;
     if !quota.evicts() || call.are_quotas_suspended()? {
         return Ok(Reply::Integer(0));
     }

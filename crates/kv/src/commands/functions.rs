@@ -87,7 +87,9 @@ impl Encoding for FunctionRecord {
     }
 
     fn read(from: &mut Decoder) -> Result<FunctionRecord, DecodeError> {
-        let (library, name, description) = (from.bytes()?, from.bytes()?, from.bytes()?);
+        let library = from.bytes()?;
+        let name = from.bytes()?;
+        let description = from.bytes()?;
         let name = String::from_utf8(name.into()).map_err(|_| DecodeError::Invalid("the name isn't text"))?;
         let flags = Flags::from_bits(from.byte()?).ok_or(DecodeError::Invalid("a flag is unknown"))?;
         Ok(FunctionRecord { library, function: Function { name, description, flags } })
@@ -254,7 +256,9 @@ fn restore(call: &mut Call) -> Result<Reply, Failure> {
 
 /// `FUNCTION LIST [LIBRARYNAME pattern] [WITHCODE]`
 fn list(call: &mut Call) -> Result<Reply, Failure> {
-    let (mut pattern, mut with_code, mut options) = (None, false, call.args()[1..].iter());
+    let mut pattern = None;
+    let mut with_code = false;
+    let mut options = call.args()[1..].iter();
     while let Some(option) = options.next() {
         match &*Word::new(option) {
             "withcode" if !with_code => with_code = true,
@@ -265,7 +269,8 @@ fn list(call: &mut Call) -> Result<Reply, Failure> {
             _ => return Err(CommandError::from(format!("ERR Unknown argument {}", text_of(option))).into()),
         }
     }
-    let (mut pattern, mut found) = (Pattern::new(pattern)?, Vec::new());
+    let mut pattern = Pattern::new(pattern)?;
+    let mut found = Vec::new();
     for (name, functions) in libraries(call)? {
         let matches = pattern.matches(&name);
         pattern.spend(call)?;

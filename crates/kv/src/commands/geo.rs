@@ -97,7 +97,8 @@ fn coordinates(position: Position) -> Reply {
 
 fn geoadd(call: &mut Call) -> Result<Reply, Failure> {
     call.spend_on_float_args(&call.args()[1..])?;
-    let (mut add, mut rest) = (Add::default(), &call.args()[1..]);
+    let mut add = Add::default();
+    let mut rest = &call.args()[1..];
     while let [option, behind @ ..] = rest {
         match &*Word::new(option) {
             "nx" => add.if_missing = true,
@@ -138,7 +139,8 @@ fn geohash(call: &mut Call) -> Result<Reply, Failure> {
 
 fn of_members(call: &mut Call, missing: Reply, describe: fn(Position) -> Reply) -> Result<Reply, Failure> {
     let [key, members @ ..] = call.args() else { unreachable!("the arity is checked") };
-    let (set, mut replies) = (load(call, key)?, Vec::with_capacity(members.len()));
+    let set = load(call, key)?;
+    let mut replies = Vec::with_capacity(members.len());
     for member in members {
         replies.push(position(call, &set, member)?.map_or_else(|| missing.clone(), describe));
     }
@@ -268,7 +270,8 @@ impl<'a> Search<'a> {
 
     fn parse(&mut self, call: &mut Call, mut options: Options<'a>) -> Result<(), Failure> {
         let is_search = matches!(self.form, Form::Search | Form::SearchStore);
-        let (mut from_member, mut from_position) = (false, false);
+        let mut from_member = false;
+        let mut from_position = false;
         while let Some(option) = options.next() {
             let left = options.len();
             match &*option {
@@ -364,7 +367,8 @@ impl<'a> Search<'a> {
     fn find(&self, call: &mut Call, center: Position, shape: Shape) -> Result<Vec<Found>, Failure> {
         /// Computing a distance takes longer than other work on an element.
         const DISTANCES_PER_STEP: u64 = 2;
-        let (mut found, mut seen) = (Vec::new(), 0_u64);
+        let mut found = Vec::new();
+        let mut seen = 0_u64;
         let is_full = |found: &Vec<Found>| self.takes_any && found.len() as u64 >= self.count;
         for scores in shape.scores(center) {
             let before = self.set.count_below(call, scores.start, false)?;

@@ -191,7 +191,8 @@ fn hdel(call: &mut Call) -> Result<Reply, Failure> {
 /// `HGETDEL key FIELDS count field...`
 fn hgetdel(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
-    let (mut values, mut has_removed) = (Vec::new(), false);
+    let mut values = Vec::new();
+    let mut has_removed = false;
     for field in counted_fields(call)? {
         values.push(get(call, &hash, field)?);
         has_removed |= hash.remove(call, field)?;
@@ -262,7 +263,9 @@ fn hincrbyfloat(call: &mut Call) -> Result<Reply, Failure> {
 fn hrandfield(call: &mut Call) -> Result<Reply, Failure> {
     let (count, with_values) = parse_choice(call.args(), "withvalues")?;
     let hash = load(call)?;
-    let (len, mut positions, mut pairs) = (hash.len(call)?, Vec::new(), Vec::new());
+    let len = hash.len(call)?;
+    let mut positions = Vec::new();
+    let mut pairs = Vec::new();
     choose(call, len, count.unwrap_or(1), &mut |_, position| {
         positions.push(position);
         Ok(())
@@ -287,7 +290,9 @@ fn hrandfield(call: &mut Call) -> Result<Reply, Failure> {
 fn hscan(call: &mut Call) -> Result<Reply, Failure> {
     let (mut scan, collection) = Scan::begin(call, Kind::Hash)?;
     let hash = Hash::open(&collection)?;
-    let (cursor, count, mut found) = (scan.cursor, scan.count, Vec::new());
+    let cursor = scan.cursor;
+    let count = scan.count;
+    let mut found = Vec::new();
     let next = hash.scan(call, cursor, count, &mut |call, entry| {
         let field = hash.field(call, entry)?;
         if scan.wants(call, &field)? {

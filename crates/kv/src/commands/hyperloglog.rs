@@ -149,7 +149,8 @@ fn pfmerge(call: &mut Call) -> Result<Reply, Failure> {
 /// Merges HyperLogLogs. Returns the highest value of each register, and whether any of the
 /// HyperLogLogs has the dense form.
 fn merge(call: &mut Call, keys: &[Bytes]) -> Result<(Vec<u8>, bool), Failure> {
-    let (mut values, mut has_dense) = (Sketch::new().values(), false);
+    let mut values = Sketch::new().values();
+    let mut has_dense = false;
     for key in keys {
         let value = call.string(key)?;
         let Some(sketch) = load(call, value.as_ref())? else { continue };

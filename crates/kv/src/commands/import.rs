@@ -81,7 +81,8 @@ fn status(call: &mut Call) -> Result<Reply, Failure> {
 /// only reserves the cluster while the importer gets its data, so any id may replace it.
 fn begin(call: &mut Call) -> Result<Reply, Failure> {
     let [epoch, id, source] = &call.args()[1..] else { unreachable!("the arity is checked") };
-    let (old, epoch) = (load_to_change(call)?, number(epoch)?);
+    let old = load_to_change(call)?;
+    let epoch = number(epoch)?;
     if old.as_ref().map_or(0, |old| old.epoch) != epoch {
         return Err(FENCED.into());
     }
@@ -95,7 +96,8 @@ fn begin(call: &mut Call) -> Result<Reply, Failure> {
         }
         _ => check_empty(call).map(|()| (0, 0, Bytes::new()))?,
     };
-    let (id, source) = (id.clone(), source.clone());
+    let id = id.clone();
+    let source = source.clone();
     call.put_import(&Import {
         phase: Phase::Open,
         epoch: epoch + 1,
@@ -119,8 +121,11 @@ fn check_empty(call: &mut Call) -> Result<(), Failure> {
 /// error consists of a code, the operation's index in the request, and the operation's own error.
 /// The code is `EXCEEDED` for a Pontoon limit and `FAILED` otherwise.
 fn apply(call: &mut Call) -> Result<Reply, Failure> {
-    let (old, args) = (open(call)?, call.args());
-    let (from, offset, operations) = (number(&args[2])?, number(&args[3])?, parse_operations(&args[5..])?);
+    let old = open(call)?;
+    let args = call.args();
+    let from = number(&args[2])?;
+    let offset = number(&args[3])?;
+    let operations = parse_operations(&args[5..])?;
     let to = from.saturating_add(operations.len() as u64);
     if from != old.operations {
         let gap = CommandError::new("ERR not executed: earlier operations of the import are missing");

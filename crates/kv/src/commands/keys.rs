@@ -185,7 +185,8 @@ fn move_value(call: &mut Call, replaces: bool) -> Result<bool, Failure> {
 
 /// `COPY source destination [DB database] [REPLACE]`
 fn copy(call: &mut Call) -> Result<Reply, Failure> {
-    let (mut database, mut replaces) = (call.database(), false);
+    let mut database = call.database();
+    let mut replaces = false;
     let mut options = call.options(2);
     while let Some(option) = options.next() {
         match &*option {
@@ -250,7 +251,9 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
         return Err(OTHER_POLICY.into());
     }
     call.audit(&[first, second]);
-    let (mut keys, mut bytes, bytes_max) = (BTreeSet::new(), 0, call.buffer_bytes_max());
+    let mut keys = BTreeSet::new();
+    let mut bytes = 0;
+    let bytes_max = call.buffer_bytes_max();
     for database in [first, second] {
         call.scan(database, ScanPosition(0), &mut |_, key, _| {
             bytes += key.len();
@@ -305,7 +308,9 @@ fn scan(call: &mut Call) -> Result<Reply, Failure> {
     /// none.
     const GONE_MAX: u32 = 1000;
     let from = ScanPosition(parse_cursor(&call.args()[0])?);
-    let (mut pattern, mut count, mut of_type) = (None, 10, None);
+    let mut pattern = None;
+    let mut count = 10;
+    let mut of_type = None;
     let mut options = call.options(1);
     while let Some(option) = options.next() {
         match &*option {
@@ -320,7 +325,10 @@ fn scan(call: &mut Call) -> Result<Reply, Failure> {
         }
     }
     let mut found = Matches::new(call, pattern)?;
-    let (mut seen, mut seen_gone, mut last, mut next) = (0, 0, None, 0);
+    let mut seen = 0;
+    let mut seen_gone = 0;
+    let mut last = None;
+    let mut next = 0;
     call.scan_records(call.database(), from, &mut |position, key| {
         // Keys that share a position must be in the same reply: a cursor can't tell them apart.
         let is_enough = seen >= count || seen_gone >= GONE_MAX;

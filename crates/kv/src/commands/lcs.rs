@@ -18,7 +18,10 @@ pub(super) fn lcs(call: &mut Call) -> Result<Reply, Failure> {
         let not_strings = CommandError::new("ERR The specified keys must contain string values");
         *value = call.load(key)?.map(|head| head.into_string().map_err(|_| not_strings)).transpose()?;
     }
-    let (mut replies_length, mut replies_matches, mut min_length, mut with_length) = (false, false, 0, false);
+    let mut replies_length = false;
+    let mut replies_matches = false;
+    let mut min_length = 0;
+    let mut with_length = false;
     let mut options = call.options(2);
     while let Some(option) = options.next() {
         match &*option {
@@ -83,10 +86,13 @@ impl Common {
             }
         }
         let mut common = Common { text: Vec::new(), matches: Vec::new() };
-        let (mut i, mut j, mut is_open) = (a.len(), b.len(), false);
+        let mut i = a.len();
+        let mut j = b.len();
+        let mut is_open = false;
         while i > 0 && j > 0 {
             if a[i - 1] == b[j - 1] {
-                (i, j) = (i - 1, j - 1);
+                i -= 1;
+                j -= 1;
                 common.text.push(a[i]);
                 match common.matches.last_mut().filter(|_| is_open) {
                     Some(last) => *last = Match { starts: [i, j], length: last.length + 1 },

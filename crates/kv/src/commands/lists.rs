@@ -241,7 +241,8 @@ fn lrange(call: &mut Call) -> Result<Reply, Failure> {
     check_indexes(&args[1..])?;
     let list = load(call)?;
     let (start, end) = parse_range(&args[1], &args[2], list.len())?;
-    let (mut left, mut values) = (end - start, Vec::new());
+    let mut left = end - start;
+    let mut values = Vec::new();
     if left > 0 {
         list.visit(call, start, Direction::Forward, &mut |call, value| {
             values.push(call.text(value)?);
@@ -279,7 +280,8 @@ fn ltrim(call: &mut Call) -> Result<Reply, Failure> {
     }
     // Most elements are removed. Copying the others to a new list, and leaving the old one to the
     // reaper, is less work.
-    let (mut kept, expiry) = (List::new(), opened.expiry());
+    let mut kept = List::new();
+    let expiry = opened.expiry();
     let mut left = end - start;
     list.visit(call, start, Direction::Forward, &mut |call, value| {
         if left > 0 {
@@ -323,7 +325,8 @@ fn positions(
     max: u64,
     compared_max: u64,
 ) -> Result<Vec<u64>, Failure> {
-    let (mut compared, mut found) = (0, Vec::new());
+    let mut compared = 0;
+    let mut found = Vec::new();
     list.compare(call, wanted, direction, |is_equal| {
         if is_equal {
             let from_end = (list.len() - 1).saturating_sub(compared);
@@ -361,7 +364,9 @@ fn lpos(call: &mut Call) -> Result<Reply, Failure> {
         "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative to \
          start from the end of the list",
     );
-    let (mut rank, mut count, mut compared_max) = (1_i64, None, 0);
+    let mut rank = 1_i64;
+    let mut count = None;
+    let mut compared_max = 0;
     let mut options = call.options(2);
     while let Some(option) = options.next() {
         let mut not_negative = |text| {
@@ -439,7 +444,8 @@ fn move_element(call: &mut Call, from: End, to: End) -> Result<Reply, Failure> {
 pub(super) fn pop_counted(call: &mut Call, args: &[Bytes]) -> Result<Reply, Failure> {
     let (keys, rest) = counted_keys(args)?;
     let [end, options @ ..] = rest else { return Err(CommandError::SYNTAX.into()) };
-    let (end, count) = (End::parse(end)?, parse_count(options)?);
+    let end = End::parse(end)?;
+    let count = parse_count(options)?;
     let taken = pop_first(call, keys, end, count)?;
     Ok(taken.map_or(Reply::NullArray, |(key, taken)| Reply::Array(vec![key, Reply::Array(taken)])))
 }

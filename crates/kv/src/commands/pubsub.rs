@@ -102,8 +102,11 @@ impl Command {
 
 /// `SUBSCRIPTIONS node process first {topic name count}...`
 fn report(call: &mut Call) -> Result<Reply, Failure> {
-    let (args, now) = (call.args(), call.now());
-    let (node, process, is_first) = (NodeId(number(&args[0])?), number(&args[1])?, number(&args[2])? == 1);
+    let args = call.args();
+    let now = call.now();
+    let node = NodeId(number(&args[0])?);
+    let process = number(&args[1])?;
+    let is_first = number(&args[2])? == 1;
     let mut servers = call.subscribing_servers()?;
     if !is_first && !servers.0.iter().any(|server| (server.node, server.process) == (node, process)) {
         return Ok(Reply::Integer(0));
@@ -118,7 +121,8 @@ fn report(call: &mut Call) -> Result<Reply, Failure> {
     call.save_subscribing_servers(&mut servers, &gone)?;
     let mut has_counts = false;
     for topic in Topic::ALL {
-        let (mut table, own) = (call.subscriber_counts(node, topic)?, decimal(topic as u64));
+        let mut table = call.subscriber_counts(node, topic)?;
+        let own = decimal(topic as u64);
         let changes = || args[3..].as_chunks::<3>().0.iter().filter(|[of, ..]| *of == own);
         for [_, name, count] in changes() {
             match number(count)? {
@@ -156,7 +160,9 @@ fn send(call: &mut Call, audience: Audience) -> Result<Reply, Failure> {
 
 fn count_by_patterns(call: &mut Call, node: NodeId, channel: &[u8]) -> Result<u64, Failure> {
     let compared_max = COMPARED_MAX.0 + COMPARED_MAX.1 * channel.len() as u64;
-    let (table, mut compared, mut receivers) = (call.subscriber_counts(node, Topic::Pattern)?, 0, 0_u64);
+    let table = call.subscriber_counts(node, Topic::Pattern)?;
+    let mut compared = 0;
+    let mut receivers = 0_u64;
     table.visit(call, &mut |call, entry| {
         let (pattern, count) = table.pair(call, entry)?;
         if matches_within(&pattern, channel, &mut compared, compared_max) {
@@ -170,7 +176,8 @@ fn count_by_patterns(call: &mut Call, node: NodeId, channel: &[u8]) -> Result<u6
 
 /// `PUBSUB NUMSUB [channel ...]`
 fn count_each(call: &mut Call, topic: Topic) -> Result<Reply, Failure> {
-    let (tables, mut replies) = (tables(call, topic)?, Vec::new());
+    let tables = tables(call, topic)?;
+    let mut replies = Vec::new();
     for name in &call.args()[1..] {
         let mut sum = 0_u64;
         for table in &tables {
@@ -203,10 +210,13 @@ fn list(call: &mut Call, topic: Topic) -> Result<Reply, Failure> {
 
 /// The matching names to which a client of any server has subscribed.
 fn names(call: &mut Call, topic: Topic, pattern: &[u8]) -> Result<BTreeSet<Bytes>, Failure> {
-    let (mut names, mut compared, mut bytes) = (BTreeSet::new(), 0, 0);
+    let mut names = BTreeSet::new();
+    let mut compared = 0;
+    let mut bytes = 0;
     for table in tables(call, topic)? {
         table.visit(call, &mut |call, entry| {
-            let (name, before) = (table.member(call, entry)?, compared);
+            let name = table.member(call, entry)?;
+            let before = compared;
             if pattern == b"*" || matches_within(pattern, &name, &mut compared, LIST_COMPARED_MAX) {
                 bytes += name.len();
                 names.insert(name);

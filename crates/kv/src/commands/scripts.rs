@@ -158,7 +158,8 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
     let script = Script { text, keys, arguments, seed };
     let flags = function.map_or_else(|| Flags::of(text).unwrap_or_default(), |function| function.flags);
     let only_reads = call.spec().has(READONLY) || flags.no_writes();
-    let (database, user) = (call.database(), call.user()?);
+    let database = call.database();
+    let user = call.user()?;
     let mut host = Data {
         account: Account::open(call),
         call,

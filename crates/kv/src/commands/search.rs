@@ -161,7 +161,8 @@ fn drop_with_documents(call: &mut Call, index: StoredIndex) -> Result<(), Failur
 
 /// `FT.ALIASADD alias index`
 fn aliasadd(call: &mut Call) -> Result<Reply, Failure> {
-    let (alias, name) = (&call.args()[0], &call.args()[1]);
+    let alias = &call.args()[0];
+    let name = &call.args()[1];
     let index =
         open_to_change(call, name)?.filter(|index| index.definition.name == name).ok_or(UNKNOWN_TARGET)?;
     check_unused(call, alias)?;
@@ -191,7 +192,8 @@ fn remove_alias(call: &mut Call) -> Result<bool, Failure> {
 
 /// Lists the indexes that the user may query.
 fn list(call: &mut Call) -> Result<Reply, Failure> {
-    let (user, mut names) = (call.user()?, Vec::new());
+    let user = call.user()?;
+    let mut names = Vec::new();
     for name in StoredIndex::names(call)? {
         if let Some(user) = &user
             && let Some(index) = StoredIndex::find(call, &name)?
@@ -268,7 +270,8 @@ fn check_unused(call: &mut Call, name: &Bytes) -> Result<(), Failure> {
 fn check_access(call: &mut Call, schema: &Schema, access: Access) -> Result<(), Failure> {
     let Some(user) = call.user()? else { return Ok(()) };
     let Some(prefix) = denied_prefix(call, &user, schema, access)? else { return Ok(()) };
-    let (name, prefix) = (printable(user.name()), printable(prefix));
+    let name = printable(user.name());
+    let prefix = printable(prefix);
     let verb = if access == Access::READ { "read" } else { "write" };
     let text = format!(
         "NOPERM User {name} has no permissions to {verb} all keys of the index, which covers '{prefix}*'"

@@ -228,7 +228,8 @@ pub(super) const RESULT_ELEMENTS: u64 = 4;
 /// Visits each member of the intersection, union or difference of sets. A union visits a member
 /// once for each set that contains it.
 fn combine(call: &mut Call, how: Combine, keys: &[Bytes], visit: Visit) -> Result<(), Failure> {
-    let (mut sets, mut memory_bytes) = (Vec::with_capacity(keys.len()), 0);
+    let mut sets = Vec::with_capacity(keys.len());
+    let mut memory_bytes = 0;
     for key in keys {
         let set = load(call, key)?;
         memory_bytes += set.memory_bytes();
@@ -272,7 +273,8 @@ fn combine(call: &mut Call, how: Combine, keys: &[Bytes], visit: Visit) -> Resul
 }
 
 fn combined(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
-    let (mut members, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut members = Vec::new();
+    let mut seen = BTreeSet::new();
     combine(call, how, call.args(), &mut |call, member| {
         if how != Combine::Union || seen.insert(member.clone()) {
             members.push(call.text(member)?);
@@ -321,7 +323,9 @@ pub(super) fn parse_limit(options: &[Bytes]) -> Result<u64, CommandError> {
 fn sscan(call: &mut Call) -> Result<Reply, Failure> {
     let (mut scan, collection) = Scan::begin(call, Kind::Set)?;
     let set = Table::open(&collection)?;
-    let (cursor, count, mut found) = (scan.cursor, scan.count, Vec::new());
+    let cursor = scan.cursor;
+    let count = scan.count;
+    let mut found = Vec::new();
     let next = set.scan(call, cursor, count, &mut |call, entry| {
         let member = set.member(call, entry)?;
         if scan.wants(call, &member)? {

@@ -122,7 +122,8 @@ impl<'a> Plan<'a> {
     /// Returns the selected elements in the order of the source.
     fn select(&self, call: &mut Call, source: &Collection) -> Result<Vec<Bytes>, Failure> {
         let range = self.range(len(source)?);
-        let (mut left, mut elements) = (range.end - range.start, Vec::new());
+        let mut left = range.end - range.start;
+        let mut elements = Vec::new();
         if left > 0 {
             visit(call, source, range.start, self.direction, &mut |call, element| {
                 call.reserve(element.len(), 1)?;
@@ -135,7 +136,8 @@ impl<'a> Plan<'a> {
     }
 
     fn sort(&self, call: &mut Call, source: &Collection) -> Result<Vec<Bytes>, Failure> {
-        let (mut elements, mut bytes) = (Vec::new(), 0);
+        let mut elements = Vec::new();
+        let mut bytes = 0;
         visit(call, source, 0, Direction::Forward, &mut |call, element| {
             call.reserve(element.len(), 1)?;
             elements.push(element);
@@ -346,7 +348,8 @@ fn store(call: &mut Call, target: &Bytes, gets: &[Pattern], elements: Vec<Bytes>
 
 /// Returns the keys that `SORT` names: the source, and the target of the last `STORE`.
 fn keys_of_sort(args: &[Bytes]) -> Vec<&Bytes> {
-    let (mut at, mut target) = (1, None);
+    let mut at = 1;
+    let mut target = None;
     while at < args.len() {
         at += match &*Word::new(&args[at]) {
             "limit" => 3,

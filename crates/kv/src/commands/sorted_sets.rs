@@ -169,7 +169,9 @@ fn add_all(call: &mut Call, add: Add, pairs: &[Bytes]) -> Result<Reply, Failure>
 /// Sets or increments scores, as the options say.
 pub(super) fn add_scores(call: &mut Call, add: Add, scores: Vec<(f64, &Bytes)>) -> Result<Reply, Failure> {
     let (opened, mut set) = open(call, &call.args()[0])?;
-    let (mut added, mut changed, mut last) = (0, 0, None);
+    let mut added = 0;
+    let mut changed = 0;
+    let mut last = None;
     for scores in scores.chunks(PREFETCHED_AT_ONCE) {
         set.prefetch(call, scores);
         for &(number, member) in scores {
@@ -238,7 +240,8 @@ fn rank(call: &mut Call, direction: Direction) -> Result<Reply, Failure> {
         [_] => return Err(CommandError::SYNTAX.into()),
         _ => return Err(call.spec().arity_error().into()),
     };
-    let (set, member) = (load(call, &call.args()[0])?, &call.args()[1]);
+    let set = load(call, &call.args()[0])?;
+    let member = &call.args()[1];
     let missing = if with_score { Reply::NullArray } else { Reply::Nil };
     let Some(score) = set.score(call, member)? else { return Ok(missing) };
     let before = set.rank(call, member, score)?;
@@ -271,7 +274,8 @@ fn take(
     direction: Direction,
     count: u64,
 ) -> Result<Vec<(Reply, Reply)>, Failure> {
-    let (len, count) = (set.len(), count.min(set.len()));
+    let len = set.len();
+    let count = count.min(set.len());
     let mut removed = match direction {
         _ if count == 0 => Vec::new(),
         Direction::Forward => set.cut(call, 0..count)?,
@@ -295,7 +299,8 @@ fn take(
 pub(super) fn pop_counted(call: &mut Call, args: &[Bytes]) -> Result<Reply, Failure> {
     let (keys, rest) = counted_keys(args)?;
     let [end, options @ ..] = rest else { return Err(CommandError::SYNTAX.into()) };
-    let (end, count) = (parse_end(end)?, parse_count(options)?);
+    let end = parse_end(end)?;
+    let count = parse_count(options)?;
     let Some((key, taken)) = pop_first(call, keys, end, count)? else { return Ok(Reply::NullArray) };
     let pairs = taken.into_iter().map(|(member, score)| Reply::Array(vec![member, score]));
     Ok(Reply::Array(vec![key, Reply::Array(pairs.collect())]))
@@ -355,7 +360,9 @@ fn reply(pairs: Vec<(Reply, Reply)>, with_scores: bool) -> Reply {
 fn zscan(call: &mut Call) -> Result<Reply, Failure> {
     let (mut scan, collection) = Scan::begin(call, Kind::SortedSet)?;
     let set = SortedSet::open(&collection)?;
-    let (cursor, count, mut found) = (scan.cursor, scan.count, Vec::new());
+    let cursor = scan.cursor;
+    let count = scan.count;
+    let mut found = Vec::new();
     let next = set.scan(call, cursor, count, &mut |call, member, score| {
         if scan.wants(call, &member)? {
             found.extend([call.text(member)?, call.text(format_double(score).into())?]);

@@ -40,7 +40,8 @@ impl Spans {
             }
             joins
         });
-        let (len, mut spans) = (value.map_or(0, Stored::len), Vec::with_capacity(parts.len()));
+        let len = value.map_or(0, Stored::len);
+        let mut spans = Vec::with_capacity(parts.len());
         for Range { start, end } in parts {
             let mut text = match value {
                 Some(value) if start < len => call.read(value, start..len.min(end))?.to_vec(),

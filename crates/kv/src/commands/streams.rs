@@ -129,7 +129,8 @@ fn open<'k>(call: &mut Call, key: &'k [u8]) -> Result<(OpenKey<'k>, Stream), Fai
 }
 
 fn no_such_group(key: &[u8], group: &[u8]) -> String {
-    let (key, group) = (String::from_utf8_lossy(key), String::from_utf8_lossy(group));
+    let key = String::from_utf8_lossy(key);
+    let group = String::from_utf8_lossy(group);
     format!("NOGROUP No such key '{key}' or consumer group '{group}'")
 }
 
@@ -144,7 +145,8 @@ fn delivered_max(call: &Call) -> u64 {
 /// Returns a predicate that is true while the command has budget to remove leftovers itself.
 fn may_reap<'a, 's>(call: &Call<'a, 's>) -> impl Fn(&Call<'a, 's>) -> bool + use<'a, 's> {
     // Most of the steps stay for the later commands of a script or transaction.
-    let (start, steps_max) = (call.steps_left(), call.reaping_steps().min(call.spare_steps() / 8));
+    let start = call.steps_left();
+    let steps_max = call.reaping_steps().min(call.spare_steps() / 8);
     move |call| start - call.steps_left() < steps_max
 }
 
@@ -219,7 +221,8 @@ fn range(call: &mut Call, direction: Direction) -> Result<Reply, Failure> {
         Direction::Forward => (&args[1], &args[2]),
         Direction::Backward => (&args[2], &args[1]),
     };
-    let (ids, mut count_max) = (parse_range(start, end)?, u64::MAX);
+    let ids = parse_range(start, end)?;
+    let mut count_max = u64::MAX;
     let mut options = call.options(3);
     while let Some(option) = options.next() {
         match &*option {
@@ -287,7 +290,8 @@ fn xtrim(call: &mut Call) -> Result<Reply, Failure> {
 fn xsetid(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let last_id = parse_id(&args[1], 0)?;
-    let (mut entries_added, mut max_deleted_id) = (None, None);
+    let mut entries_added = None;
+    let mut max_deleted_id = None;
     let mut options = call.options(2);
     while let Some(option) = options.next() {
         match &*option {

@@ -113,8 +113,10 @@ impl<'a> SetOptions<'a> {
     /// Parses the arguments from `first` on. Only a command with a single key may return or compare
     /// the old value. As in Redis, an option may be repeated, and the last one counts.
     fn parse(call: &Call<'a, '_>, first: usize, is_single: bool) -> Result<SetOptions<'a>, CommandError> {
-        let (mut parsed, mut options) = (SetOptions::default(), call.options(first));
-        let (mut time, mut condition): (Option<(Word, &Bytes)>, Option<Word>) = (None, None);
+        let mut parsed = SetOptions::default();
+        let mut options = call.options(first);
+        let mut time: Option<(Word, &Bytes)> = None;
+        let mut condition: Option<Word> = None;
         while let Some(option) = options.next() {
             let may_be_time = !parsed.keeps_expiry && may_follow(time.as_ref(), &option);
             match &*option {
@@ -171,7 +173,8 @@ fn msetex(call: &mut Call) -> Result<Reply, Failure> {
     let count = parse_integer(&args[0]).filter(|count| (1..=i32::MAX.into()).contains(count));
     let end = 1 + 2 * count.ok_or(CommandError::new("ERR invalid numkeys value"))? as usize;
     let pairs = args.get(1..end).ok_or(CommandError::new("ERR wrong number of key-value pairs"))?;
-    let (pairs, options) = (pairs.as_chunks().0, SetOptions::parse(call, end, false)?);
+    let pairs = pairs.as_chunks().0;
+    let options = SetOptions::parse(call, end, false)?;
     if options.condition.is_some() {
         for [key, _] in pairs {
             let opened = call.open(key)?;
@@ -222,7 +225,8 @@ fn set_for(call: &mut Call, unit: &str) -> Result<Reply, Failure> {
 
 /// `GETEX key [EX seconds | PX ms | EXAT seconds | PXAT ms | PERSIST]`
 fn getex(call: &mut Call) -> Result<Reply, Failure> {
-    let (mut expiry, mut persists) = (None, false);
+    let mut expiry = None;
+    let mut persists = false;
     let mut options = call.options(1);
     while let Some(option) = options.next() {
         match &*option {
@@ -352,7 +356,8 @@ fn incrbyfloat(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let opened = call.open(&args[0])?;
     call.spend_on_floats(&args[1])?;
-    let (value, delta) = (decimal_of(call, &opened)?, Decimal::parse(&args[1]).ok_or(NOT_A_FLOAT)?);
+    let value = decimal_of(call, &opened)?;
+    let delta = Decimal::parse(&args[1]).ok_or(NOT_A_FLOAT)?;
     let sum = value.add(delta).ok_or(CommandError::new("ERR increment would produce NaN or Infinity"))?;
     let text = Bytes::from(sum.to_string());
     call.spend(text.len() as u64 / DIGITS_PER_STEP)?;

@@ -14,7 +14,8 @@ pub(super) const fn help(number: u16, name: &'static str, class: Class) -> Spec 
 
 /// Returns the error for a wrong option of a subcommand.
 pub(super) fn bad_option(call: &Call) -> CommandError {
-    let (given, command) = (String::from_utf8_lossy(&call.args()[0]), call.spec().names().0.to_uppercase());
+    let given = String::from_utf8_lossy(&call.args()[0]);
+    let command = call.spec().names().0.to_uppercase();
     CommandError::from(format!(
         "ERR unknown subcommand or wrong number of arguments for '{given}'. Try {command} HELP."
     ))

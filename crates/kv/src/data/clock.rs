@@ -59,7 +59,8 @@ impl ClockState {
     }
 
     pub(crate) fn set(&mut self, new: ClockState, state: &mut Overlay<'_>) {
-        (*self, state.clock) = (new, new);
+        *self = new;
+        state.clock = new;
         state.put(system_key(CLOCK, b""), Some(new.encode()));
     }
 }

@@ -243,7 +243,8 @@ impl Paged for Collection {
             }
         };
         let mut copier = Copier::new(self.pages);
-        let (root, mut rest) = (copier.tree(records, &self.root)?, self.rest.to_vec());
+        let root = copier.tree(records, &self.root)?;
+        let mut rest = self.rest.to_vec();
         if let Some(second_root) = second_root {
             rest.truncate(rest.len() - second_root.len());
             rest.extend(copier.tree(records, &second_root)?);

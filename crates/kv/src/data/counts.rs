@@ -115,9 +115,11 @@ impl Encoding for Counts {
     }
 
     fn read(from: &mut Decoder) -> Result<Counts, DecodeError> {
-        let (keys, expires) = (from.varint()?, from.varint()?);
+        let keys = from.varint()?;
+        let expires = from.varint()?;
         let expiries_ms = u128::from_le_bytes(from.array()?);
-        let (expiring_hashes, bytes) = (from.varint()?, from.varint()?);
+        let expiring_hashes = from.varint()?;
+        let bytes = from.varint()?;
         let persistent_bytes = match (from.remaining() > 0).then(|| from.varint()).transpose()? {
             Some(0) => return Err(DecodeError::Invalid("a persistent size of 0 must be omitted")),
             bytes => bytes.unwrap_or(0),

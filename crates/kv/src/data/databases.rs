@@ -109,7 +109,9 @@ impl Databases {
             if next == ScanPosition::END {
                 continue;
             }
-            let (mut seen, mut found, mut last) = (0, Vec::new(), ScanPosition::END);
+            let mut seen = 0;
+            let mut found = Vec::new();
+            let mut last = ScanPosition::END;
             scan_heads(&*state, database, next..ScanPosition::END, &mut |key, record| {
                 let position = position_of(&key);
                 if seen >= keys_max && position != last {
@@ -166,7 +168,8 @@ impl Encoding for Emptied {
     }
 
     fn read(from: &mut Decoder) -> Result<Emptied, DecodeError> {
-        let (at, next) = (Revision(from.varint()?), ScanPosition(from.varint()?));
+        let at = Revision(from.varint()?);
+        let next = ScanPosition(from.varint()?);
         if next > ScanPosition::END {
             return Err(DecodeError::Invalid("the scan position is out of range"));
         }

@@ -107,14 +107,17 @@ impl ExpiryIndex {
             Ok::<_, StoreError>(found)
         };
         let mut due = find(start_of(self.next_ms()).max(self.next.clone()), left)?;
-        let (is_behind, mut recent) = (due.len() == left, Vec::new());
+        let is_behind = due.len() == left;
+        let mut recent = Vec::new();
         let recent_from = start_of(after_ms.saturating_sub(elapsed_ms));
         if is_behind && left > 1 && due[left - 1] < recent_from && elapsed_ms > 0 {
             recent = find(recent_from, left / 2)?;
             due.truncate(left - recent.len());
         }
-        let (mut removed, mut part_steps) = (0, left as u64 * PART_STEPS_PER_KEY);
-        let (steps_end, mut unseen) = (state.usage.steps + reaper::ENTRY_STEPS_MAX, due.iter());
+        let mut removed = 0;
+        let mut part_steps = left as u64 * PART_STEPS_PER_KEY;
+        let steps_end = state.usage.steps + reaper::ENTRY_STEPS_MAX;
+        let mut unseen = due.iter();
         for (number, key) in recent.iter().chain(&mut unseen).enumerate() {
             if number % PREFETCHED_AT_ONCE == 0 && state.is_cold() {
                 prefetch(state, recent.iter().chain(&due).skip(number).take(PREFETCHED_AT_ONCE));
@@ -183,7 +186,8 @@ fn wake(state: &mut Overlay<'_>, expiry_key: &Bytes, part_steps: &mut u64) -> Re
     }
     let Some(record) = state.get(&head_key)? else { return Ok(false) };
     let (head, tail) = Head::of_scan(&head_key, record);
-    let (database, key) = (database_of(&head_key), user_key(&head_key, &tail));
+    let database = database_of(&head_key);
+    let key = user_key(&head_key, &tail);
     let is_over = head.end().is_some_and(|end| end <= state.entry.now());
     // If the key's database was emptied, the key was already gone, and doesn't count as expired.
     let was_emptied = head.revision < state.databases[database].at;

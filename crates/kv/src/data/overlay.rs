@@ -389,7 +389,8 @@ mod tests {
 
     #[test]
     fn a_value_that_was_read_does_not_retain_its_batch() {
-        let (store, mut arena) = (MemStore::new(), Arena::default());
+        let store = MemStore::new();
+        let mut arena = Arena::default();
         let mut batch = |value: &'static str| {
             let mut overlay = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
             let key = overlay.head_key(Database::FIRST, b"k");
@@ -405,7 +406,8 @@ mod tests {
 
     #[test]
     fn a_reply_from_a_root_page_does_not_retain_its_batch() {
-        let (store, mut arena) = (MemStore::new(), Arena::default());
+        let store = MemStore::new();
+        let mut arena = Arena::default();
         let mut batch = || {
             let mut overlay = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
             let start = overlay.head_key(Database::FIRST, b"k").as_ptr();

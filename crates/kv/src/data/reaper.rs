@@ -62,7 +62,8 @@ impl Encoding for Orphan {
 
     fn read(from: &mut Decoder) -> Result<Orphan, DecodeError> {
         let id = ValueId(u64::from_be_bytes(from.array()?));
-        let (next, end) = (from.varint_u32()?, from.varint_u32()?);
+        let next = from.varint_u32()?;
+        let end = from.varint_u32()?;
         if next >= end {
             return Err(DecodeError::Invalid("an orphan record has no chunks"));
         }

@@ -279,7 +279,8 @@ impl Head {
         if form & FORM_EXPIRY != 0 {
             let expiry = from.varint()?;
             let wake = expiry.checked_sub(from.varint()?).ok_or(DecodeError::Number)?;
-            (head.expiry, head.wake) = (Some(ClusterTime(expiry)), Some(ClusterTime(wake)));
+            head.expiry = Some(ClusterTime(expiry));
+            head.wake = Some(ClusterTime(wake));
         } else if form & FORM_WAKE != 0 {
             head.wake = Some(ClusterTime(from.varint()?));
         }
@@ -377,7 +378,8 @@ impl Chunked {
 
     /// Joins the chunks `first` to `last`. Neither the bytes nor an error depend on what's cached.
     fn chunks(&self, reader: &dyn Reader, first: u32, last: u32) -> Result<Bytes, StoreError> {
-        let (mut next, mut out) = (first, Vec::new());
+        let mut next = first;
+        let mut out = Vec::new();
         let mut append = |number: u32, chunk: &[u8]| {
             self.check(number, chunk)?;
             if number == first {

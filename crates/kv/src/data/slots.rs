@@ -181,8 +181,10 @@ impl LostSlots {
         let (database, from) = self.next;
         let Range { start, end } = Placement { slots: self.slots, ..state.databases.own }.positions(database);
         let cost = if self.pass == Pass::Counting { 1 } else { COUNTED_PER_REMOVED };
-        let (mut counted, mut removed) = (Counts::default(), Vec::new());
-        let (mut last, mut stopped) = (None, None);
+        let mut counted = Counts::default();
+        let mut removed = Vec::new();
+        let mut last = None;
+        let mut stopped = None;
         scan_heads(&*state, database, from.clamp(start, end)..end, &mut |key, record| {
             // A position can't tell its keys apart, so they belong to the same step.
             let position = position_of(&key);

@@ -121,7 +121,8 @@ impl Encoding for SubscribingServers {
 
     fn read(from: &mut Decoder) -> Result<SubscribingServers, DecodeError> {
         let servers = from.list(3, |from| {
-            let (node, process) = (NodeId(from.varint()?), from.varint()?);
+            let node = NodeId(from.varint()?);
+            let process = from.varint()?;
             Ok(SubscribingServer { node, process, lease_end: ClusterTime(from.varint()?) })
         });
         servers.map(SubscribingServers)

@@ -209,10 +209,12 @@ impl<'a, 's> Call<'a, 's> {
     /// request.
     pub(crate) fn execute(&mut self, command: &Command) -> Result<Reply, Failure> {
         self.check_reach(command)?;
-        let (key_changes, renewals) = (self.key_changes(), self.budget.space.renewals);
+        let key_changes = self.key_changes();
+        let renewals = self.budget.space.renewals;
         let state = match &mut self.state {
             State::Log(state) => {
-                let (outer, spec) = (self.command.spec(), command.spec());
+                let outer = self.command.spec();
+                let spec = command.spec();
                 if state.touches.are_wanted && outer.has(RUNS_SCRIPT) && spec.has(READONLY) {
                     spec.named_keys(command.args()).for_each(|key| state.touches.add_key(Touch::Read, key));
                 }

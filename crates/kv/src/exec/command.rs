@@ -323,7 +323,8 @@ impl Command {
         if count > COMMAND_PARTS_MAX {
             return Err(LimitExceeded::Parts { count });
         }
-        let (bytes, max) = (self.bytes(), limits.command_bytes_max());
+        let bytes = self.bytes();
+        let max = limits.command_bytes_max();
         if bytes > max {
             return Err(LimitExceeded::Command { bytes, max });
         }
@@ -351,7 +352,8 @@ impl Command {
         let keys = if self.spec.hides_keys(limits.level, self.args()) { NO_KEYS } else { self.spec.keys };
         let mut keys = keys.positions(self.args()).peekable();
         for (at, arg) in self.args().iter().enumerate() {
-            let (is_key, bytes) = (keys.next_if_eq(&at).is_some(), arg.len());
+            let is_key = keys.next_if_eq(&at).is_some();
+            let bytes = arg.len();
             if is_key && bytes > keys_max as usize {
                 return Err(LimitExceeded::Key { bytes, max: keys_max });
             }

@@ -85,7 +85,8 @@ impl ReadContext {
         let Some(applied) = Applied::load(view)?.filter(|applied| applied.index != self.index) else {
             return Ok(self);
         };
-        let (databases, mut limits) = (Databases::load(view)?, self.limits);
+        let databases = Databases::load(view)?;
+        let mut limits = self.limits;
         // The limits may be from before the split, and from before the mode that it needs.
         if databases.own.slots != SlotRange::ALL {
             limits.cluster_mode = ClusterMode::Strict;

@@ -77,7 +77,6 @@ pub(crate) const fn spec(
     function: Function,
 ) -> Spec {
     let class = if matches!(keys, Keys::Range { .. } | Keys::Any) { class } else { class.and(MOVABLEKEYS) };
-    let (since, summary, arguments, subcommands, block) = (FeatureLevel::FIRST, "", "", &[], None);
     Spec {
         number,
         name,
@@ -87,12 +86,12 @@ pub(crate) const fn spec(
         policy: RequestPolicy::declared_for(name),
         effect,
         change: MODIFIES,
-        since,
-        summary,
-        arguments,
-        subcommands,
+        since: FeatureLevel::FIRST,
+        summary: "",
+        arguments: "",
+        subcommands: &[],
         function,
-        block,
+        block: None,
         value_count: None,
     }
 }
@@ -154,7 +153,8 @@ impl Spec {
     ///
     /// Returns Redis's "wrong number of arguments" error.
     pub fn check_arity(&self, args: usize) -> Result<(), CommandError> {
-        let (count, arity) = (args + 1, self.arity.unsigned_abs() as usize);
+        let count = args + 1;
+        let arity = self.arity.unsigned_abs() as usize;
         if count == arity || self.arity < 0 && count > arity { Ok(()) } else { Err(self.arity_error()) }
     }
 

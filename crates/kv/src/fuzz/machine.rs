@@ -76,7 +76,8 @@ fn open(store: MemStore) -> Machine<MemStore> {
 pub fn restored(store: &MemStore) -> MemStore {
     const GROUP: GroupId = GroupId(1);
     let mut writer = SnapshotWriter::new(store.view(), GROUP).expect("the state is not empty");
-    let (mut reader, mut pairs) = (SnapshotReader::new(GROUP), Vec::new());
+    let mut reader = SnapshotReader::new(GROUP);
+    let mut pairs = Vec::new();
     while let Some(block) = writer.next_block().expect("a store in memory does not fail") {
         if let Part::Pairs(some) = reader.push(block).expect("a snapshot just made is valid") {
             pairs.extend(some);

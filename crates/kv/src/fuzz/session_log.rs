@@ -151,7 +151,8 @@ impl<'a> SessionLog<'a> {
         let behind = if self.choices.one_in(20) { 12 } else { 6 };
         let ack = seq.saturating_sub(self.choices.below(behind));
         let ack = Seq(ack.saturating_add(u64::from(self.choices.one_in(30))));
-        let (seq, other_kind) = (Seq(seq), self.choices.one_in(50));
+        let seq = Seq(seq);
+        let other_kind = self.choices.one_in(50);
         let attempt = self.choices.below(9) as u32;
         let command = self.command();
         match (kind, other_kind) {

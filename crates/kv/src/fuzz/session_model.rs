@@ -36,7 +36,8 @@ impl SessionModel {
 
     pub(super) fn apply(&mut self, entry: &Entry, proposals: &[Proposal]) -> Vec<Outcome> {
         self.clock = self.clock.max(entry.clock.0);
-        let (clock, ttl) = (self.clock, self.limits.session_ttl_ms);
+        let clock = self.clock;
+        let ttl = self.limits.session_ttl_ms;
         self.sessions.retain(|_, session| session.active + ttl > clock);
         self.entry_reply_bytes = 0;
         (0..)
@@ -173,7 +174,8 @@ impl SessionModel {
     }
 
     fn execute(&mut self, command: &Command) -> Reply {
-        let (key, args) = (&command.args()[0], command.args());
+        let key = &command.args()[0];
+        let args = command.args();
         match command.name() {
             "get" => self.bounded(self.get(key)),
             "mget" => self.bounded(Reply::Array(args.iter().map(|key| self.get(key)).collect())),

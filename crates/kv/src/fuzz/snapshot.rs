@@ -28,7 +28,8 @@ const _: () = assert!(END < LATER, "a kind leaves room for the flags");
 /// machine can open that state, unless [`verify`] refuses it.
 pub fn snapshot(data: &[u8]) {
     let mut reader = SnapshotReader::new(GROUP);
-    let (mut pairs, mut hash) = (Vec::new(), StateHash::new());
+    let mut pairs = Vec::new();
+    let mut hash = StateHash::new();
     let mut rest = data;
     for number in 0.. {
         let Some((kind, payload)) = next_block(&mut rest) else { break };

@@ -102,7 +102,8 @@ impl ApplyCursor {
             let entry = self.entry();
             (entry.clone()?, self.position.load(Relaxed))
         };
-        let (index, proposals) = (entry.index, Proposals::decode(entry.data).unwrap_or_default());
+        let index = entry.index;
+        let proposals = Proposals::decode(entry.data).unwrap_or_default();
         let Some(proposal) = proposals.get(position) else {
             return Some(format!("log entry {index}, outside of any request"));
         };

@@ -139,7 +139,9 @@ impl<R: Reader> Range<R> {
     ///
     /// Returns an error if the view can't be read. The replica must stop.
     pub fn report(self, node: NodeId) -> Result<Step, StoreError> {
-        let (mut hash, mut bytes, mut next) = (StateHash::new(), 0, Bytes::new());
+        let mut hash = StateHash::new();
+        let mut bytes = 0;
+        let mut next = Bytes::new();
         self.view.scan(&self.from, &[], &mut |key, record| {
             if bytes > self.bytes {
                 next = Bytes::copy_from_slice(&key);
@@ -198,10 +200,12 @@ impl Members {
         }
         let mut check =
             Consistency { mismatch: self.mismatch().unwrap_or_default(), ..self.consistency.clone() };
-        let (index, mut outcome) = (state.entry.index(), Outcome::Done);
+        let index = state.entry.index();
+        let mut outcome = Outcome::Done;
         match *step {
             Step::Begin { after, bytes } if after == check.round.index => {
-                let (began, from) = (state.entry.now(), check.round.from);
+                let began = state.entry.now();
+                let from = check.round.from;
                 check.round = Round { index, began, is_open: true, from, bytes, digests: Vec::new() };
                 check.pass.get_or_insert(Pass { began, ..Pass::default() });
             }

@@ -234,7 +234,8 @@ impl EntryApplier<'_, '_> {
         write_id: Option<WriteId>,
         wanted: bool,
     ) -> Result<Outcome, StoreError> {
-        let (limits, now) = (&self.members.limits, self.applied.session_time);
+        let limits = &self.members.limits;
+        let now = self.applied.session_time;
         let moved = |slot| Outcome::IdRefused(Refusal::Moved(slot));
         // All replicas record the reply to a write with an id.
         let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());

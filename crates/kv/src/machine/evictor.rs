@@ -167,7 +167,8 @@ impl Hand {
             bytes if bytes > quota.bytes_max / 10 * 11 => 2,
             _ => 4,
         };
-        let (mut victims, mut excess_bytes) = (Vec::new(), overrun.excess_key_bytes()?);
+        let mut victims = Vec::new();
+        let mut excess_bytes = overrun.excess_key_bytes()?;
         let mut pick = |window: &mut Vec<Candidate>| {
             for candidate in window.iter_mut() {
                 candidate.score /= 1 + GHOST_WEIGHT * self.ghosts.count(&candidate.key);
@@ -183,8 +184,11 @@ impl Hand {
             }
             excess_bytes == 0
         };
-        let (mut window, mut records, mut key_bytes) = (Vec::with_capacity(WINDOW_KEYS), 0, 0);
-        let (from, mut stopped) = (self.next.clone().clamp(start, end.clone()), None);
+        let mut window = Vec::with_capacity(WINDOW_KEYS);
+        let mut records = 0;
+        let mut key_bytes = 0;
+        let from = self.next.clone().clamp(start, end.clone());
+        let mut stopped = None;
         view.scan(&from, &end, &mut |store_key, record| {
             let fits = window.len() == WINDOW_KEYS && pick(&mut window);
             if fits || records == SWEEP_RECORDS_MAX || key_bytes >= SWEEP_KEY_BYTES_MAX {
@@ -223,7 +227,8 @@ impl Pass {
 impl Overrun<'_> {
     /// The total size of the keys to evict, if each takes a proportional part of the indexes along.
     fn excess_key_bytes(&self) -> Result<u64, StoreError> {
-        let (total, excess) = (self.counts.bytes, self.counts.bytes - self.quota.target_bytes());
+        let total = self.counts.bytes;
+        let excess = self.counts.bytes - self.quota.target_bytes();
         let key_bytes = total.saturating_sub(index::bytes_in(self.view, self.database)?).max(1);
         Ok((u128::from(excess) * u128::from(key_bytes)).div_ceil(total.into()) as u64)
     }
@@ -255,7 +260,9 @@ impl Overrun<'_> {
         if self.counts.keys > SEARCHED_RECORDS_MAX {
             return Ok(None);
         }
-        let (own, mut records, mut found) = (self.context.databases.own.positions(self.database), 0, None);
+        let own = self.context.databases.own.positions(self.database);
+        let mut records = 0;
+        let mut found = None;
         scan_heads(self.view, self.database, own, &mut |store_key, record| {
             records += 1;
             found = self.candidate(&store_key, record).filter(|key| key.bytes > self.quota.bytes_max);

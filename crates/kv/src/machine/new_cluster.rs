@@ -195,7 +195,8 @@ mod tests {
         let open_server = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 5 };
         let Outcome::Opened(server) = apply(&mut machine, open_server) else { panic!("no session") };
         let once = |seq, command| {
-            let (seq, ack) = (Seq(seq), Seq(1));
+            let seq = Seq(seq);
+            let ack = Seq(1);
             let write_id =
                 Some(WriteId { session, seq, ack, kind: WriteKind::Unordered, sender: Default::default() });
             Proposal::Server {

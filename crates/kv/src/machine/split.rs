@@ -261,7 +261,8 @@ fn plan(
     }
     let meant_for = |slot| waiting.iter().filter(move |(_, wanted)| *wanted == slot).map(|(node, _)| *node);
     let mut servers: Vec<NodeId> = meant_for(Some(at)).chain(meant_for(None)).take(count.into()).collect();
-    let (needed, waiting) = (count.max(1), servers.len() as u8);
+    let needed = count.max(1);
+    let waiting = servers.len() as u8;
     if waiting < needed {
         return Err(SplitRefusal::TooFewServers { needed, waiting });
     }

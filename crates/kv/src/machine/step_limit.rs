@@ -96,7 +96,8 @@ pub(super) fn enforce<'s>(
     budget: &mut Budget,
     request: impl FnOnce(&mut Overlay<'s>, &mut Budget) -> Result<Outcome, StoreError>,
 ) -> Result<Outcome, StoreError> {
-    let (savepoint, unused) = (state.open_savepoint(), *budget);
+    let savepoint = state.open_savepoint();
+    let unused = *budget;
     let steps_end = state.usage.steps + u64::from(step_limit);
     match run_within(step_limit.into(), state, budget, request)? {
         // A refund can bring a script back under the limit that has stopped it.

@@ -217,7 +217,8 @@ fn change_users(
     users: &mut Arc<Users>,
     state: &mut Overlay<'_>,
 ) -> Result<Outcome, StoreError> {
-    let (mut changed, savepoint) = (Users::clone(users), state.open_savepoint());
+    let mut changed = Users::clone(users);
+    let savepoint = state.open_savepoint();
     let reply = changed.change(author, change, members.limits.level, state);
     if members.has_shards() && USERS.used_bytes(state)?.is_none() {
         state.undo(savepoint);
@@ -233,7 +234,8 @@ fn change_users(
 
 /// Changes all of these settings, or none. Writes only the records whose value changes.
 fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'_>) -> Outcome {
-    let (mut changed, mut records) = (members.limits, Vec::new());
+    let mut changed = members.limits;
+    let mut records = Vec::new();
     for (name, text) in settings {
         let Some(next) = changed.with(name, text) else { return Outcome::Refused(Refusal::Setting) };
         if next != changed {

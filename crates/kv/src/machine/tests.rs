@@ -26,17 +26,19 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
     for index in 1..=2000 {
         let call = CallId { node: NodeId(1), nonce: index };
         let session = opened.get(below(opened.len() as u64 + 1) as usize).copied().unwrap_or(SessionId(1));
-        let (seq, ack) = (Seq(below(12)), Seq(below(8)));
+        let seq = Seq(below(12));
+        let ack = Seq(below(8));
         let value = vec![b'v'; 1 << below(16)];
         let words = ["SET".into(), "k".into(), value.into(), "GET".into()];
         let command = Command::parse(Database::default(), &words).unwrap();
         let kind = [SessionKind::Client(Default::default()), SessionKind::Server][below(2) as usize];
-        let (node, at, levels) = (NodeId(1 + below(8)), Addresses::default(), Levels::default());
+        let node = NodeId(1 + below(8));
+        let at = Addresses::default();
         let change = match below(4) {
             0 => Change::Join {
                 directory: DirectoryId(below(20).into()),
                 addresses: at.clone(),
-                levels,
+                levels: Levels::default(),
                 purpose: crate::MemberPurpose::Voter,
             },
             1 => Change::Remove { node },
@@ -66,7 +68,8 @@ fn a_restart_loads_the_fields_that_were_in_memory() {
                     kind: WriteKind::Unordered,
                     sender: Default::default(),
                 });
-                let (session, seq) = (opened.last().copied().unwrap_or(session), Seq(index));
+                let session = opened.last().copied().unwrap_or(session);
+                let seq = Seq(index);
                 Proposal::Server {
                     session,
                     seq,

@@ -82,7 +82,8 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
         owners.add(chunked.id, 0..chunked.count(), Some(chunked));
     }
     check_subscriptions(reader, &mut owners)?;
-    let (mut by_key, mut recount) = (BTreeMap::new(), Recount::new(reader, databases)?);
+    let mut by_key = BTreeMap::new();
+    let mut recount = Recount::new(reader, databases)?;
     scan_heads(reader, |key, head, tail| {
         recount.add(key, &user_key(key, tail), head);
         let is_late = head
@@ -124,7 +125,8 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
     }
     let mut unnamed = by_value.clone();
     scan_heads(reader, |key, head, tail| {
-        let (database, id) = (database_of(key), head.chunks().map(|(id, _)| id));
+        let database = database_of(key);
+        let id = head.chunks().map(|(id, _)| id);
         let Some(reason) = by_key.get(key).or_else(|| by_value.get(&id?)) else { return Ok(()) };
         id.and_then(|id| unnamed.remove(&id));
         let corruption = Corruption::of_key(database, &user_key(key, tail), Some(head), reason.clone());
@@ -215,7 +217,8 @@ impl Recount {
     }
 
     fn add(&mut self, key: &[u8], user_key: &[u8], head: &Head) {
-        let (database, is_own) = (database_of(key), self.databases.owns(key));
+        let database = database_of(key);
+        let is_own = self.databases.owns(key);
         let is_counted = is_own || self.lost.iter().any(|lost| lost.will_count(key, self.databases.own.pins));
         if is_counted && head.revision >= self.databases[database].at {
             self.counts[usize::from(database.number())].add(1, user_key, head);

@@ -118,7 +118,8 @@ impl fmt::Display for Decimal {
             Decimal::Large(number) => return write!(f, "{number:.0}"),
         };
         let sign = if *units < 0 { "-" } else { "" };
-        let (integer, fraction) = (units.unsigned_abs() / ONE as u128, units.unsigned_abs() % ONE as u128);
+        let integer = units.unsigned_abs() / ONE as u128;
+        let fraction = units.unsigned_abs() % ONE as u128;
         write!(f, "{sign}{integer}")?;
         if fraction > 0 {
             let digits = format!("{fraction:0width$}", width = FRACTION_DIGITS as usize);

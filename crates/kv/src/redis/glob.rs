@@ -34,7 +34,8 @@ pub(crate) fn is_open_ended(pattern: &[u8]) -> bool {
 /// each byte of the pattern is compared with each byte of the text. If `compared` exceeds `max`,
 /// the pattern doesn't match.
 pub fn matches_within(pattern: &[u8], text: &[u8], compared: &mut u64, max: u64) -> bool {
-    let (mut p, mut t) = (0, 0);
+    let mut p = 0;
+    let mut t = 0;
     // Where to continue after a mismatch: behind the last `*` in the pattern, and at this position
     // in the text.
     let mut retry = None;
@@ -51,10 +52,12 @@ pub fn matches_within(pattern: &[u8], text: &[u8], compared: &mut u64, max: u64)
             return false;
         }
         if is_match {
-            (p, t) = (p + element, t + 1);
+            p += element;
+            t += 1;
         } else if let Some((after, start)) = retry {
             retry = Some((after, start + 1));
-            (p, t) = (after, start + 1);
+            p = after;
+            t = start + 1;
         } else {
             return false;
         }

@@ -295,7 +295,8 @@ impl Runs {
 
     /// Raises a register to a higher value. Returns false if the sparse form has no room for it.
     fn raise(&mut self, register: usize, value: u8) -> bool {
-        let (mut at, mut first) = (0, 0);
+        let mut at = 0;
+        let mut first = 0;
         while first + self.runs[at].len <= register {
             first += self.runs[at].len;
             at += 1;
@@ -371,7 +372,8 @@ fn sigma(mut x: f64) -> f64 {
     if x == 1.0 {
         return f64::INFINITY;
     }
-    let (mut factor, mut sum) = (1.0, x);
+    let mut factor = 1.0;
+    let mut sum = x;
     loop {
         x *= x;
         let last = sum;
@@ -388,7 +390,8 @@ fn tau(mut x: f64) -> f64 {
     if x == 0.0 || x == 1.0 {
         return 0.0;
     }
-    let (mut factor, mut sum) = (1.0, 1.0 - x);
+    let mut factor = 1.0;
+    let mut sum = 1.0 - x;
     loop {
         x = x.sqrt();
         let last = sum;

@@ -200,7 +200,8 @@ impl<R: Reader> SnapshotWriter<R> {
 
     /// Appends pairs until the block is full or none are left.
     fn fill(&mut self, block: &mut Vec<u8>) -> Result<(), StoreError> {
-        let (from, hash) = (&mut self.from, &mut self.hash);
+        let from = &mut self.from;
+        let hash = &mut self.hash;
         let start = std::mem::take(from);
         let mut full = false;
         self.view.scan(&start, &[], &mut |key, value| {

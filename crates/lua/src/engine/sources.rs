@@ -65,7 +65,8 @@ mod tests {
 
     #[test]
     fn a_shared_text_is_found_without_a_comparison() {
-        let (mut map, text) = (SourceMap::<i32>::new(), Bytes::from("return 12"));
+        let mut map = SourceMap::<i32>::new();
+        let text = Bytes::from("return 12");
         map.insert(&text, 12);
         map.share(&text);
         map.by_text.clear();
@@ -78,7 +79,8 @@ mod tests {
         let releases: [fn(&mut SourceMap<i32>); 2] =
             [|map| map.share(&"return 1".into()), |map| drop(map.insert(b"return 1", 1))];
         for release in releases {
-            let (mut map, text) = (SourceMap::<i32>::new(), Bytes::from(b"return 1".to_vec()));
+            let mut map = SourceMap::<i32>::new();
+            let text = Bytes::from(b"return 1".to_vec());
             map.insert(&text, 1);
             map.share(&text);
             assert!(!text.is_unique());

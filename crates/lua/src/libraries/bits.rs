@@ -44,8 +44,9 @@ fn fold(frame: &mut Frame<'_>, function: fn(u32, u32) -> u32) -> Returned {
 }
 
 fn shift(frame: &mut Frame<'_>, function: fn(u32, u32) -> u32) -> Returned {
-    let (bits, count) = (bits(frame, 1)?, bits(frame, 2)? & 31);
-    push(frame, function(bits, count))
+    let value = bits(frame, 1)?;
+    let count = bits(frame, 2)? & 31;
+    push(frame, function(value, count))
 }
 
 /// Returns the last `n` hexadecimal digits of a number. `n` is the second argument, and 8 by

@@ -134,7 +134,8 @@ impl<'a> Matcher<'a> {
                 (b')', _) => return self.end_capture(text, pattern + 1),
                 (b'%', b'b') => {
                     let Some(end) = self.match_balance(text, pattern + 2)? else { return Ok(None) };
-                    (text, pattern) = (end, pattern + 4);
+                    text = end;
+                    pattern += 4;
                 }
                 (b'%', b'f') => {
                     let set = pattern + 2;
@@ -152,7 +153,8 @@ impl<'a> Matcher<'a> {
                 }
                 (b'%', digit) if digit.is_ascii_digit() => {
                     let Some(end) = self.match_capture(text, digit)? else { return Ok(None) };
-                    (text, pattern) = (end, pattern + 2);
+                    text = end;
+                    pattern += 2;
                 }
                 _ => {
                     let end = self.class_end(pattern)?;
@@ -252,7 +254,8 @@ impl<'a> Matcher<'a> {
 
     /// Matches `%bxy`: a text from an `x` to the `y` that balances it.
     fn match_balance(&self, text: usize, pattern: usize) -> Match {
-        let (open, close) = (self.at(pattern), self.at(pattern + 1));
+        let open = self.at(pattern);
+        let close = self.at(pattern + 1);
         if open == 0 || close == 0 {
             return Err("unbalanced pattern".into());
         }

@@ -124,7 +124,8 @@ fn match_once(frame: &mut Frame<'_>) -> Returned {
 }
 
 fn search(frame: &mut Frame<'_>, find: bool) -> Returned {
-    let (text, wanted) = (frame.text(1)?, frame.text(2)?);
+    let text = frame.text(1)?;
+    let wanted = frame.text(2)?;
     let pattern = wanted.read()?;
     let start = from_start(frame.integer_or(3, 1)?, text.len()) - 1;
     let mut start = start.clamp(0, text.len() as i64) as usize;
@@ -192,7 +193,8 @@ fn gmatch(frame: &mut Frame<'_>) -> Returned {
 
 /// Iterator with the text, the pattern and the next start as upvalues.
 fn gmatch_next(frame: &mut Frame<'_>) -> Returned {
-    let (text, pattern) = (frame.upvalue_text(1)?, frame.upvalue_text(2)?.read()?);
+    let text = frame.upvalue_text(1)?;
+    let pattern = frame.upvalue_text(2)?.read()?;
     let mut matcher = Matcher::new(frame.run, text, pattern);
     for start in frame.upvalue_number(3) as usize..=text.len() {
         if let Some(end) = matcher.match_at(start)? {
@@ -205,7 +207,8 @@ fn gmatch_next(frame: &mut Frame<'_>) -> Returned {
 }
 
 fn gsub(frame: &mut Frame<'_>) -> Returned {
-    let (text, pattern) = (frame.text(1)?, frame.bytes(2)?);
+    let text = frame.text(1)?;
+    let pattern = frame.bytes(2)?;
     let kind = if frame.argument_count() < 3 { Kind::Missing } else { frame.kind(3) };
     let count_max = frame.int_or(4, text.len() as i32 + 1)?;
     let replacement = match kind {
@@ -220,7 +223,8 @@ fn gsub(frame: &mut Frame<'_>) -> Returned {
     let anchored = pattern.first() == Some(&b'^');
     let mut matcher = Matcher::new(frame.run, text, pattern.strip_prefix(b"^").unwrap_or(pattern));
     let mut result = Output::new(frame.run);
-    let (mut start, mut count) = (0, 0);
+    let mut start = 0;
+    let mut count = 0;
     while count < count_max {
         let end = matcher.match_at(start)?;
         if let Some(end) = end {

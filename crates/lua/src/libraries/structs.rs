@@ -156,7 +156,8 @@ fn pack(frame: &mut Frame<'_>) -> Returned {
 }
 
 fn unpack(frame: &mut Frame<'_>) -> Returned {
-    let (mut format, data) = (Format::new(frame.bytes(1)?), frame.text(2)?);
+    let mut format = Format::new(frame.bytes(1)?);
+    let data = frame.text(2)?;
     let mut position = match frame.integer_or(3, 1)? {
         0 => return Err(Error::Argument(3, "offset must be 1 or greater".into())),
         position => (position as usize).wrapping_sub(1),

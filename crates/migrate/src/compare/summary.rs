@@ -33,7 +33,8 @@ impl Digest {
             xxh3_128(&hash.to_le_bytes()) ^ xxh3_128_with_seed(string, hash as u64)
         };
         let hash = strings.into_iter().fold(0, |hash, string| chain(hash, string.as_ref()));
-        (self.count, self.sum) = (self.count + 1, self.sum.wrapping_add(hash));
+        self.count += 1;
+        self.sum = self.sum.wrapping_add(hash);
     }
 }
 
@@ -64,7 +65,8 @@ pub(crate) struct Summary {
 
 /// Reads the summaries of keys in the selected database.
 pub(crate) fn read(reader: &mut Reader, keys: &[Bytes]) -> Result<Vec<Summary>, Failure> {
-    let (mut summaries, mut steps) = (Vec::new(), Vec::new());
+    let mut summaries = Vec::new();
+    let mut steps = Vec::new();
     for (index, head) in reader.heads(keys)?.into_iter().enumerate() {
         let mut summary = Summary { is_expiry_exact: reader.has_exact_expiries, ..Summary::default() };
         if let Some(head) = head {
@@ -109,8 +111,10 @@ impl Summary {
                     .for_each(|(id, fields)| self.elements.add([id.text()].into_iter().chain(fields)));
             }
             Part::Facts(facts) => {
-                (self.last_id, self.max_deleted_id) = (Some(facts.last_id), facts.max_deleted_id);
-                (self.entries_added, self.idempotence) = (facts.entries_added, facts.idempotence);
+                self.last_id = Some(facts.last_id);
+                self.max_deleted_id = facts.max_deleted_id;
+                self.entries_added = facts.entries_added;
+                self.idempotence = facts.idempotence;
             }
             Part::Groups(groups) => {
                 for group in groups {

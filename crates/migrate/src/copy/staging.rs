@@ -44,7 +44,8 @@ enum State {
 impl<'a> Staging<'a> {
     pub(super) fn new(target: &'a mut Target, key: &'a Bytes, progress: &'a Progress) -> Staging<'a> {
         // The key itself may be too long for a tag, or contain a brace.
-        let (slot, mut tags) = (Slot::of(key), (0..u32::MAX).map(|number| number.to_string()));
+        let slot = Slot::of(key);
+        let mut tags = (0..u32::MAX).map(|number| number.to_string());
         let tag = tags.find(|tag| Slot::of(tag.as_bytes()) == slot).expect("each slot has a number");
         let name = format!("pontoon-copy:{{{tag}}}:{}", random_hex::<8>()).into();
         Staging {

@@ -80,7 +80,8 @@ impl Target {
 
     /// Sends each request until it has a final reply.
     fn exchange(&mut self, key: &[u8], requests: &[Words]) -> Result<Vec<Reply>, Failure> {
-        let (owner, mut replies) = (self.owner(key), Vec::new());
+        let owner = self.owner(key);
+        let mut replies = Vec::new();
         let work = |mut attempt: Attempt| {
             select(attempt.connection, self.database, attempt.deadline)?;
             let mut encoded = BytesMut::new();

@@ -196,9 +196,11 @@ impl Checker<'_> {
         if !version.is_known() {
             self.warn(format_args!("{version} is unknown; continuing, because most files use no new types"));
         }
-        let (start, mut snapshot) = (input.offset, Snapshot::default());
+        let start = input.offset;
+        let mut snapshot = Snapshot::default();
         loop {
-            (self.place.offset, self.place.key) = (input.offset, None);
+            self.place.offset = input.offset;
+            self.place.key = None;
             match rdb::read_record(input, version)? {
                 Record::Key { key, value_type } => {
                     snapshot.last_key = (!self.filter.skips(self.place.database, &key)).then(|| key.clone());
@@ -264,7 +266,8 @@ impl Checker<'_> {
 
     /// Skips the bytes after a snapshot as Redis does, unless they are commands.
     fn trailer(&mut self, input: &mut FileInput) -> Result<(), Fault> {
-        let (start, len) = (input.offset, input.len - input.offset);
+        let start = input.offset;
+        let len = input.len - input.offset;
         let first = input.take(len.min(6))?;
         self.place.offset = start;
         input.offset = match first[..] {
@@ -289,7 +292,9 @@ impl Checker<'_> {
         value_type: u8,
         version: Version,
     ) -> Result<(), Fault> {
-        let (database, start, mut value) = (self.place.database, input.offset, Inspection::default());
+        let database = self.place.database;
+        let start = input.offset;
+        let mut value = Inspection::default();
         self.place.key = Some(key.clone());
         rdb::read_value(input, value_type, version, &mut |input, part| {
             value.add(&part);
@@ -349,7 +354,8 @@ impl Checker<'_> {
         let start = input.offset;
         let mut reader = CommandReader::new(start);
         let mut translator = Translator { filter: self.filter, database: 0, arrival_ms: 0 };
-        (self.place.offset, self.place.key) = (start, None);
+        self.place.offset = start;
+        self.place.key = None;
         if self.shards > 1 {
             let reason = "commands from several shards can't be put in order: import their RDB files";
             return Err(Fault::Unfit(reason.into()));
@@ -375,7 +381,9 @@ impl Checker<'_> {
     fn command(&mut self, translator: &mut Translator, words: Words) -> Result<(), Fault> {
         self.place.database = translator.database;
         let restored = payload_of(&words).map(|payload| (shown(&words), payload.clone()));
-        let (limits, on_failure, before) = (self.limits, self.checked.on_failure, self.checked.commands);
+        let limits = self.limits;
+        let on_failure = self.checked.on_failure;
+        let before = self.checked.commands;
         let result = translator.translate(words, &mut |operation| {
             self.checked.commands += 1;
             let spans_slots = || slots::problem(&operation, self.pins?);
@@ -396,8 +404,8 @@ impl Checker<'_> {
         match (result, restored) {
             (Err(Fault::Unfit(reason)), _) => self.refuse(reason),
             (Ok(()), Some((name, payload))) if self.checked.commands > before => {
-                let ((mut input, value_type, version), mut value) =
-                    (values::open_payload(&payload)?, Inspection::default());
+                let (mut input, value_type, version) = values::open_payload(&payload)?;
+                let mut value = Inspection::default();
                 rdb::read_value(&mut input, value_type, version, &mut |_, part| {
                     value.add(&part);
                     Ok(())
@@ -425,7 +433,8 @@ impl Checker<'_> {
 
     /// Returns the checksum of a part of the file, and adds it to the fingerprint.
     fn checksum(&mut self, input: &mut FileInput, range: Range<u64>) -> Result<u64, Fault> {
-        let (offset, mut digest) = (std::mem::replace(&mut input.offset, range.start), CRC64.digest());
+        let offset = std::mem::replace(&mut input.offset, range.start);
+        let mut digest = CRC64.digest();
         while input.offset < range.end {
             digest.update(&input.take_some(range.end)?);
         }
@@ -443,7 +452,8 @@ impl Checker<'_> {
         version: Option<Version>,
         indexes: Vec<Words>,
     ) {
-        let (path, templates) = (self.place.path.clone(), input.templates.clone());
+        let path = self.place.path.clone();
+        let templates = input.templates.clone();
         self.checked.sections.push(Section { path, range, version, indexes, templates });
     }
 

@@ -62,8 +62,14 @@ impl CommandReader {
             elements_max: u32::MAX as usize,
             ..ReplyLimits::default()
         };
-        let (parser, buffer) = (ReplyParser::new(limits), BytesMut::new());
-        CommandReader { parser, buffer, end: offset, is_in_command: false, transaction: None }
+        let parser = ReplyParser::new(limits);
+        CommandReader {
+            parser,
+            buffer: BytesMut::new(),
+            end: offset,
+            is_in_command: false,
+            transaction: None,
+        }
     }
 
     pub(crate) fn push(&mut self, bytes: &[u8]) {
@@ -197,7 +203,8 @@ impl Translator<'_> {
     /// Whether the command touches only excluded keys. Fails if it mixes excluded and imported
     /// keys.
     fn is_skipped(&self, name: &[u8], words: &Words) -> Result<bool, Fault> {
-        let (args, is_left_out) = (&words[1..], self.filter.skips_database(self.database));
+        let args = &words[1..];
+        let is_left_out = self.filter.skips_database(self.database);
         let other_database = match name {
             b"move" => args.get(1),
             b"copy" => args.iter().skip(2).skip_while(|word| !word.eq_ignore_ascii_case(b"db")).nth(1),
@@ -236,7 +243,8 @@ impl Translator<'_> {
         let is_absolute = options.iter().any(|option| option.eq_ignore_ascii_case(b"absttl"));
         let base_ms = if is_absolute { 0 } else { self.arrival_ms };
         let expiry_ms = Some(unsigned(ttl)?).filter(|ttl| *ttl > 0).map(|ttl| ttl.saturating_add(base_ms));
-        let (database, name) = (self.database, name.clone());
+        let database = self.database;
+        let name = name.clone();
         let key = Key { database, name, value_type, version, expiry_ms, replaces: true };
         values::operations(&mut input, &key, emit).map_err(|fault| match fault.in_version(version) {
             Fault::Unfit(reason) => unfit(words, &reason),
@@ -264,7 +272,8 @@ impl Translator<'_> {
         };
         if let Some(ttl) = words.get(time).and_then(|ttl| parse_integer(ttl)) {
             let expiry_ms = ttl.saturating_mul(scale).saturating_add_unsigned(self.arrival_ms);
-            (words[at], words[time]) = (absolute.into(), expiry_ms.to_string().into());
+            words[at] = absolute.into();
+            words[time] = expiry_ms.to_string().into();
         }
     }
 }
@@ -303,7 +312,8 @@ pub(crate) fn entry_of(words: &[Bytes]) -> Option<&[Bytes]> {
 /// Redis replaces `MAXLEN ~ n` by the exact length, but keeps a `LIMIT`, which it accepts only from
 /// its master. Returns the index of the first word after the options.
 fn remove_limit(words: &mut Words) -> usize {
-    let (mut at, mut is_exact) = (2, true);
+    let mut at = 2;
+    let mut is_exact = true;
     while let [option, value, ..] = &words[at.min(words.len())..] {
         at += match &option.to_ascii_lowercase()[..] {
             b"nomkstream" | b"keepref" | b"delref" | b"acked" => 1,
@@ -349,7 +359,9 @@ fn split(name: &[u8], mut words: Words) -> impl Iterator<Item = Words> + use<> {
         _ => (words.len(), 1),
     };
     let rest = words.split_off(head.min(words.len()));
-    let (mut commands, mut command, mut bytes) = (Vec::new(), words.clone(), 0);
+    let mut commands = Vec::new();
+    let mut command = words.clone();
+    let mut bytes = 0;
     for group in rest.chunks(width) {
         if command.len() >= PIECE_WEIGHT as usize + head || bytes >= PIECE_BYTES {
             commands.push(mem::replace(&mut command, words.clone()));

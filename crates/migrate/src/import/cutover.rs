@@ -71,7 +71,8 @@ fn check_spool(directory: &Path, at: Position) -> Result<(), Failure> {
     let Some(end) = spool.recover(Cursor { id: at.replication_id, offset: at.offset })? else {
         return Ok(());
     };
-    let (mut stream, mut commands) = (SpoolReader::new(&spool, at.offset)?, CommandReader::new(at.offset));
+    let mut stream = SpoolReader::new(&spool, at.offset)?;
+    let mut commands = CommandReader::new(at.offset);
     while let Some(chunk) = stream.read(end.offset)? {
         commands.push(&chunk.data);
         if !matches!(commands.next_record(), Ok(None)) {
@@ -89,11 +90,14 @@ fn check_spool(directory: &Path, at: Position) -> Result<(), Failure> {
 /// out if there is no progress.
 fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
     let _progress = Progress::new("finishing", None, Unit::Share);
-    let (mut asked, mut operations, mut progressed) = (None, 0, Instant::now());
+    let mut asked = None;
+    let mut operations = 0;
+    let mut progressed = Instant::now();
     loop {
         let status = cluster.status()?.filter(|status| status.id == id).ok_or_else(none_open)?;
         if status.operations != operations {
-            (operations, progressed) = (status.operations, Instant::now());
+            operations = status.operations;
+            progressed = Instant::now();
         }
         match status.state {
             ImportState::Finished => return Ok(()),

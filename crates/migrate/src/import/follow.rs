@@ -70,7 +70,8 @@ pub(crate) fn run(
             Link::full_sync(source, spool).map(|(link, start)| (Some(link), start, start, None))?
         }
     };
-    let (shared, (sender, news)) = (&Shared::default(), bounded(1));
+    let shared = &Shared::default();
+    let (sender, news) = bounded(1);
     shared.received.store(end.offset, SeqCst);
     let spool_writer = SpoolWriter::new(spool, end)?;
     thread::scope(|scope| {
@@ -90,9 +91,9 @@ pub(crate) fn run(
             let mut writer = Writer::begin(cluster, id, &source.to_string(), args.restart)?;
             if let Some(checked) = checked.filter(|_| writer.position().section != Position::STREAM) {
                 load::run(&checked, filter, &mut writer, &|| check_link(shared))?;
-                let (section, database) = (Position::STREAM, checked.stream_database);
+                let database = checked.stream_database;
                 writer.end_record(Position {
-                    section,
+                    section: Position::STREAM,
                     offset: start.offset,
                     database,
                     done: 0,
@@ -161,7 +162,8 @@ impl<'a> Follower<'a> {
             "following {source}. To cut over, stop all writes to it, and run: pontoon import --finish"
         ));
         let offset = writer.position().offset;
-        let (stream, commands) = (SpoolReader::new(spool, offset)?, CommandReader::new(offset));
+        let stream = SpoolReader::new(spool, offset)?;
+        let commands = CommandReader::new(offset);
         let progress = Progress::new("following", None, Unit::Share);
         Ok(Follower {
             source,
@@ -272,7 +274,8 @@ impl<'a> Follower<'a> {
                     )));
                 }
             }
-            let (offset, database) = (self.commands.offset(), translator.database);
+            let offset = self.commands.offset();
+            let database = translator.database;
             self.writer.end_record(Position { offset, database, done: 0, replication_id: chunk.id, ..at });
         }
     }
@@ -291,7 +294,8 @@ impl<'a> Follower<'a> {
             Ok(states) => states,
             Err(failure) => return Ok(Err(failure.to_string())),
         };
-        (self.quiet, self.removals) = (first.end.offset..last.end.offset, 0);
+        self.quiet = first.end.offset..last.end.offset;
+        self.removals = 0;
         loop {
             if self.round()?.state != ImportState::Cutover {
                 return Ok(Err("--finish has stopped waiting".into()));

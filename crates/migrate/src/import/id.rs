@@ -42,7 +42,8 @@ impl fmt::Display for ImportId {
         match self {
             ImportId::Files { fingerprint } => write!(f, "files {fingerprint:016x}"),
             ImportId::Link(LinkId { filter_fingerprint, start, snapshot_fingerprint }) => {
-                let (id, offset) = (String::from_utf8_lossy(&start.id), start.offset);
+                let id = String::from_utf8_lossy(&start.id);
+                let offset = start.offset;
                 write!(f, "link {filter_fingerprint:016x} {id} {offset} {snapshot_fingerprint:016x}")
             }
         }

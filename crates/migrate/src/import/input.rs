@@ -128,7 +128,8 @@ impl FileInput {
         {
             let mut buffer = vec![0; len.max(BUFFER_BYTES).min(left) as usize];
             self.file.as_ref().ok_or(Fault::CutOff)?.read_exact_at(&mut buffer, self.offset)?;
-            (self.buffer, self.buffer_offset) = (buffer.into(), self.offset);
+            self.buffer = buffer.into();
+            self.buffer_offset = self.offset;
         }
         self.offset += len;
         Ok((self.offset - len - self.buffer_offset) as usize)

@@ -265,7 +265,8 @@ impl Link {
         shared: &Shared,
         news: &Sender<()>,
     ) -> Result<(), Failure> {
-        let (mut heard, mut acknowledged) = (Instant::now(), Instant::now());
+        let mut heard = Instant::now();
+        let mut acknowledged = Instant::now();
         let mut is_up = self.socket.set_read_timeout(Some(ACK_INTERVAL)).is_ok();
         while is_up && !shared.must_stop.load(SeqCst) {
             match self.stream.fill_buf() {
@@ -321,7 +322,8 @@ fn copy_snapshot(
         return Err(io::Error::other(format!("expected a snapshot, but received {header:?}")));
     }
     let progress = Progress::new("receiving", total, Unit::Bytes);
-    let (mut len, mut tail) = (0, Vec::new());
+    let mut len = 0;
+    let mut tail = Vec::new();
     // After a mark, the source sends nothing until it gets an acknowledgment.
     while total != Some(len) && mark.is_none_or(|mark| tail != mark.as_bytes()) {
         let bytes = match input.fill_buf() {
@@ -363,8 +365,8 @@ mod tests {
             [(format!("$EOF:{mark}"), format!("data{mark}"), ""), ("$4".into(), "data*1".into(), "*1")]
         {
             for capacity in 1..50 {
-                let (mut input, mut written) =
-                    (BufReader::with_capacity(capacity, sent.as_bytes()), Vec::new());
+                let mut input = BufReader::with_capacity(capacity, sent.as_bytes());
+                let mut written = Vec::new();
                 let len = copy_snapshot(&header, &mut input, &mut |bytes| {
                     written.write_all(bytes).map_err(Failure::new)
                 });

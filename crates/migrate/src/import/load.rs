@@ -92,7 +92,8 @@ struct Loader<'a, 'c> {
 
 impl Loader<'_, '_> {
     fn snapshot(&mut self, input: &mut FileInput, section: &Section, version: Version) -> Result<(), Fault> {
-        let (mut database, mut expiry_ms) = (self.writer.position().database, None);
+        let mut database = self.writer.position().database;
+        let mut expiry_ms = None;
         while input.offset < section.range.end {
             self.begin_record()?;
             match rdb::read_record(input, version)? {
@@ -131,9 +132,11 @@ impl Loader<'_, '_> {
     }
 
     fn key(&mut self, input: &mut FileInput, key: &Key) -> Result<(), Fault> {
-        let (mut pieces, mut elements) = (0_u64, 0);
+        let mut pieces = 0_u64;
+        let mut elements = 0;
         values::operations(input, key, &mut |operation| {
-            (pieces, elements) = (pieces + 1, elements + operation.weight);
+            pieces += 1;
+            elements += operation.weight;
             if pieces.is_multiple_of(16) {
                 self.progress.note(format!(
                     "({}: about {} elements)",
@@ -168,7 +171,9 @@ impl Loader<'_, '_> {
     /// Returns the selected database.
     fn begin_record(&mut self) -> Result<u64, Failure> {
         let Position { offset, database, .. } = self.writer.position();
-        (self.place.offset, self.place.database, self.place.key) = (offset, database, None);
+        self.place.offset = offset;
+        self.place.database = database;
+        self.place.key = None;
         (self.check_source)().map(|()| database)
     }
 

@@ -32,7 +32,8 @@ pub(crate) fn part_for(shard: &Shard, mut operation: Operation) -> Option<Operat
 
 /// Returns the reason why a cluster with several shards can't execute an operation.
 pub(crate) fn problem(operation: &Operation, pins: Pins) -> Option<String> {
-    let (command, words) = (parse(operation)?, &operation.words);
+    let command = parse(operation)?;
+    let words = &operation.words;
     let is = |name: &str| words[0].eq_ignore_ascii_case(name.as_bytes());
     let is_spread = pins.get(command.database().number()).is_none();
     let has_patterns = is("sort") && words.iter().skip(2).any(|word| word.contains(&b'*'));
@@ -76,7 +77,8 @@ mod tests {
     }
 
     fn lower() -> Shard {
-        let (slots, pins) = ("0-8191".parse().unwrap(), "1:0,2:9000".parse().unwrap());
+        let slots = "0-8191".parse().unwrap();
+        let pins = "1:0,2:9000".parse().unwrap();
         Shard { slots, pins, ..Shard::unsharded(Vec::new(), Default::default()) }
     }
 

@@ -114,7 +114,8 @@ impl Spool {
     /// Truncates any corrupt tail and returns the end of the stream, or `None` if the stream
     /// doesn't contain `wanted`.
     pub(crate) fn recover(&self, wanted: Cursor) -> Result<Option<Cursor>, Failure> {
-        let (mut end, mut is_found) = (None::<Cursor>, false);
+        let mut end = None::<Cursor>;
+        let mut is_found = false;
         for start in self.segments()? {
             let name = segment_name(start);
             if end.is_some_and(|end| end.offset != start) {
@@ -126,11 +127,14 @@ impl Spool {
                 .write(true)
                 .open(self.path(&name))
                 .map_err(|error| self.failure(error))?;
-            let (mut input, mut offset, mut len) = (BufReader::new(&file), start, 0);
+            let mut input = BufReader::new(&file);
+            let mut offset = start;
+            let mut len = 0;
             while let Ok(Chunk { id, data, .. }) = read_chunk(&mut input) {
                 let after = offset + data.len() as u64;
                 is_found |= id == wanted.id && (offset..=after).contains(&wanted.offset);
-                (offset, len) = (after, len + HEADER_BYTES + data.len());
+                offset = after;
+                len += HEADER_BYTES + data.len();
                 end = Some(Cursor { id, offset });
             }
             file.set_len(len as u64).map_err(|error| self.failure(error))?;
@@ -212,7 +216,8 @@ impl<'a> SpoolReader<'a> {
                 self.file = open_segment(self.spool, self.next)?;
             }
             let mut chunk = read_chunk(&mut self.file).map_err(|error| self.spool.failure(error))?;
-            let (len, unwanted) = (chunk.data.len() as u64, self.from.saturating_sub(self.next));
+            let len = chunk.data.len() as u64;
+            let unwanted = self.from.saturating_sub(self.next);
             self.next += len;
             if len > unwanted {
                 chunk.data.drain(..unwanted as usize);

@@ -145,7 +145,8 @@ pub(crate) fn foreign(description: &str) -> String {
 
 /// Reads the value of a key, and emits the operations that create the key.
 pub(crate) fn operations(input: &mut FileInput, key: &Key, emit: Emit) -> Result<(), Fault> {
-    let (start, mut measure) = (input.offset, Measure::default());
+    let start = input.offset;
+    let mut measure = Measure::default();
     let measured = rdb::read_value(input, key.value_type, key.version, &mut |input, part| {
         measure.add(&part);
         let is_large =
@@ -286,7 +287,8 @@ impl Pieces<'_, '_> {
             return self.command("JSON.SET", &["$".into(), text.clone()]);
         }
         while children.peek().is_some() {
-            let (mut piece, mut weight) = (Vec::new(), 0);
+            let mut piece = Vec::new();
+            let mut weight = 0;
             while weight < PIECE_WEIGHT
                 && let Some(child) = children.next()
             {
@@ -345,7 +347,8 @@ impl Pieces<'_, '_> {
     }
 
     fn end_piece(&mut self) -> Result<(), Fault> {
-        let (words, weight) = (mem::take(&mut self.words), mem::take(&mut self.weight));
+        let words = mem::take(&mut self.words);
+        let weight = mem::take(&mut self.weight);
         self.bytes = 0;
         if words.is_empty() {
             Ok(())

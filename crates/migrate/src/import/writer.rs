@@ -267,7 +267,8 @@ impl Request {
         after: Position,
         on_failure: OnFailure,
     ) {
-        let (start, count) = (self.bytes.len(), words.len());
+        let start = self.bytes.len();
+        let count = words.len();
         put_words(&mut self.bytes, [database, count as u64].map(|number| number.to_string().into()));
         put_words(&mut self.bytes, words);
         self.marks.push(Mark {
@@ -303,7 +304,8 @@ impl Request {
 
     /// Describes the failure of the first operation.
     fn describe(&self, reason: &str) -> String {
-        let (mut bytes, mut parser) = (self.bytes.clone(), pontoon_resp::ReplyParser::default());
+        let mut bytes = self.bytes.clone();
+        let mut parser = pontoon_resp::ReplyParser::default();
         let word =
             |_| if let Ok(Some(Reply::Bytes(word))) = parser.parse(&mut bytes) { word } else { Bytes::new() };
         let words: Vec<_> = (0..self.marks[0].words.min(5)).map(word).collect();

@@ -49,7 +49,8 @@ pub(super) fn copy(
 
 /// Passes unknown options through, so that the import's check reports them by name.
 fn create_command(name: &Bytes, info: Reply) -> Option<Words> {
-    let (mut info, mut create) = (fields(info)?, on_key("FT.CREATE", name, &[]));
+    let mut info = fields(info)?;
+    let mut create = on_key("FT.CREATE", name, &[]);
     for (option, value) in fields(info.remove("index_definition")?)? {
         match &*option {
             "key_type" => create.extend(["ON".into(), text(value)?]),

@@ -39,7 +39,8 @@ pub(crate) fn copy(
     key: &Bytes,
     commands: &mut dyn Commands,
 ) -> Result<Option<String>, Failure> {
-    let (mut outline, mut failure) = (Outline::default(), None);
+    let mut outline = Outline::default();
+    let mut failure = None;
     pages::read(&mut scanner.reader, slice::from_ref(from), [(0, Step::Facts)], |_, part| {
         match part {
             Part::Facts(facts) => outline.facts = Some(facts),
@@ -60,7 +61,10 @@ pub(crate) fn copy(
     commands.put(on_key("XGROUP DESTROY", key, &[b""]))?;
     let mut unseen: BTreeSet<StreamId> =
         outline.pending.iter().flat_map(|(_, _, pending)| pending).map(|pending| pending.id).collect();
-    let (mut placeholders, mut first, mut last, mut len) = (Vec::new(), None, facts.last_id, 0);
+    let mut placeholders = Vec::new();
+    let mut first = None;
+    let mut last = facts.last_id;
+    let mut len = 0;
     let mut add = |commands: &mut dyn Commands, id: StreamId, fields: Vec<Bytes>| {
         last = last.max(id);
         commands.put([on_key("XADD", key, &[&id.text()]), fields].concat())
@@ -85,7 +89,8 @@ pub(crate) fn copy(
                     placeholders.extend(unseen.pop_first());
                     add(commands, gone, placeholder())?;
                 }
-                (first, len) = (first.or(Some(id)), len + 1);
+                first = first.or(Some(id));
+                len += 1;
                 add(commands, id, fields)?;
             }
             Ok(())
@@ -120,7 +125,8 @@ pub(crate) fn copy(
         ))?;
     }
     if let Some((seconds, size)) = facts.idempotence.filter(|settings| *settings != IDEMPOTENCE_DEFAULT) {
-        let (seconds, size) = (seconds.to_string(), size.to_string());
+        let seconds = seconds.to_string();
+        let size = size.to_string();
         commands.put(on_key(
             "XCFGSET",
             key,
@@ -142,7 +148,8 @@ fn put_groups(commands: &mut dyn Commands, key: &Bytes, outline: &Outline) -> Re
     }
     for (group, read_ms, entries) in &outline.pending {
         for Pending { id, consumer, idle_ms, deliveries } in entries {
-            let (id, deliveries) = (id.text(), deliveries.to_string());
+            let id = id.text();
+            let deliveries = deliveries.to_string();
             let mut request = match idle_ms.map(|idle_ms| (read_ms - idle_ms).to_string()) {
                 Some(time) => {
                     on_key("XCLAIM", key, &[group, consumer, b"0", &id, b"TIME", time.as_bytes(), b"JUSTID"])

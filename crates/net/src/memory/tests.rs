@@ -10,7 +10,8 @@ fn holding(bytes: usize, progress: Option<u64>) -> Holding {
 
 /// A pool of 64 MiB, in which clients 0, 1 and so on hold this many MiB and must send more.
 fn pool(holdings: &[usize]) -> (Pool, Instant) {
-    let (mut pool, now) = (Pool::default(), Instant::now());
+    let mut pool = Pool::default();
+    let now = Instant::now();
     pool.set_capacity(64 * MIB);
     for (id, mib) in (0..).zip(holdings) {
         pool.set(id, holding(mib * MIB, Some(0)), now);
@@ -110,7 +111,8 @@ struct Upload {
 #[test]
 fn healthy_transfers_all_finish_within_the_capacity() {
     for_seeds(0..short_or_long(30, 3000), |seed| {
-        let (mut rng, (mut pool, mut now)) = (Rng::new(seed), pool(&[]));
+        let mut rng = Rng::new(seed);
+        let (mut pool, mut now) = pool(&[]);
         let size_max = MIB << rng.index(5);
         let mut uploads = BTreeMap::new();
         for id in 0..rng.within((20, 200)) {

@@ -28,7 +28,8 @@ pub(super) struct Header(pub(super) Kind, pub(super) StreamId, pub(super) usize)
 
 impl Header {
     pub(super) fn encode(self, out: &mut BytesMut) {
-        let (mut bytes, mut length) = ([self.0 as u8; 21], 1);
+        let mut bytes = [self.0 as u8; 21];
+        let mut length = 1;
         for mut number in [self.1, self.2 as u64] {
             while number >= 0x80 {
                 bytes[length] = number as u8 | 0x80;

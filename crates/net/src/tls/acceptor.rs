@@ -93,8 +93,8 @@ impl Acceptor {
         flags: [&'static str; 3],
         advertised: Option<String>,
     ) -> Result<Acceptor, TlsError> {
-        let (certificate, key) =
-            (PemFile::new(flags[0], &files.certificate), PemFile::new(flags[1], &files.key));
+        let certificate = PemFile::new(flags[0], &files.certificate);
+        let key = PemFile::new(flags[1], &files.key);
         let client_ca = files.client_ca.as_ref().map(|path| PemFile::new(flags[2], path));
         let paths = [&files.certificate, &files.key].into_iter().chain(&files.client_ca).cloned().collect();
         let load =

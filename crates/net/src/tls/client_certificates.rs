@@ -36,7 +36,8 @@ struct Latest {
 impl ClientCertificates {
     /// Records a verified certificate chain.
     pub(super) fn add(&self, ip: IpAddr, chain: &[CertificateDer<'_>]) -> Option<CertificateUse> {
-        let (client, expiry) = ((ip.to_canonical(), field(chain.first()?, SUBJECT)?), expiry(chain)?);
+        let client = (ip.to_canonical(), field(chain.first()?, SUBJECT)?);
+        let expiry = expiry(chain)?;
         let mut all = self.0.lock();
         if !all.contains_key(&client) {
             all.retain(|_, latest| latest.is_in_use());

@@ -115,7 +115,8 @@ impl GroupView<'_> {
             let others = self.membership.voters.iter().filter(|voter| **voter != node);
             let mut others: Vec<u64> = others.filter_map(|voter| self.part_us(*voter, part)).collect();
             others.sort_unstable();
-            let (own_us, others_us) = (self.part_us(node, part)?, *others.get(others.len() / 2)?);
+            let own_us = self.part_us(node, part)?;
+            let others_us = *others.get(others.len() / 2)?;
             self.is_slower(own_us, others_us).then_some(Slowness { part, own_us, others_us })
         };
         [Part::Network, Part::Log, Part::State].into_iter().filter_map(compare).max_by_key(|slow| slow.own_us)
@@ -231,7 +232,8 @@ impl GroupView<'_> {
         if a == b {
             return Some(0);
         }
-        let (there, back) = (self.link(a, b)?.latency?, self.link(b, a)?.latency?);
+        let there = self.link(a, b)?.latency?;
+        let back = self.link(b, a)?.latency?;
         Some(if self.is_loaded() {
             there.min_us.min(back.min_us)
         } else {

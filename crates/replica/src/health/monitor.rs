@@ -107,7 +107,8 @@ impl Monitor {
         // Each round uses a different tick within its interval. CPU quotas also have a period of
         // 100 ms, so evenly spaced probes could always arrive just when a throttled member is
         // running.
-        let (tick, interval) = (self.now.tick, self.probe_ticks());
+        let tick = self.now.tick;
+        let interval = self.probe_ticks();
         tick % interval == tick / interval % interval
     }
 

@@ -168,7 +168,8 @@ mod tests {
     fn entries_after_a_snapshot_stay_until_the_log_has_doubled() {
         let mut trim = Trim::new(NodeId(1), Some(BYTES_MAX), Index(u64::MAX));
         let mut cut = |entries, pins_log, has_space| {
-            let (log, dead) = (log_of(entries), follower(3, 0, false));
+            let log = log_of(entries);
+            let dead = follower(3, 0, false);
             let followers = [dead, follower(2, 10, pins_log)];
             trim.position(&log, log.last(), &followers, has_space).map(|(index, _)| index.0)
         };

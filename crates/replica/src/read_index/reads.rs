@@ -359,14 +359,16 @@ mod tests {
     fn a_slow_network_gets_longer_rounds() {
         let mut reads = Reads::default();
         read(&mut reads, 1);
-        let (mut started, mut rounds) = (0, 0);
+        let mut started = 0;
+        let mut rounds = 0;
         for now in 0..100 {
             reads.on_tick(now);
             if rounds > 0 && now - started == 14 {
                 reads.on_confirmed(&[rounds], Index(1), now);
             }
             if reads.wants_round() {
-                (started, rounds) = (now, rounds + 1);
+                started = now;
+                rounds += 1;
                 reads.start_round(vec![rounds].into(), now);
             }
         }

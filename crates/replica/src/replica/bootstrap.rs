@@ -77,7 +77,8 @@ impl Replica {
         }
         // The initialization itself runs at level 1, which refuses the settings of later levels.
         let at_newest = |limits| Limits { level: self.config.levels.highest, ..limits }.settings();
-        let (initial, defaults) = (self.config.limits.settings(), at_newest(Limits::DEFAULT));
+        let initial = self.config.limits.settings();
+        let defaults = at_newest(Limits::DEFAULT);
         let mut settings = at_newest(self.config.limits);
         settings.retain(|setting| !initial.contains(setting) && !defaults.contains(setting));
         if !settings.is_empty() {

@@ -35,12 +35,14 @@ impl Replica {
     }
 
     fn next_consistency_step(&self) -> Option<Step> {
-        let (limits, check) = (&self.members.limits, &self.members.consistency);
+        let limits = &self.members.limits;
+        let check = &self.members.consistency;
         let is_paused = self.is_cluster_full() || self.members.cut().is_some() || self.requests.is_stopping();
         if !self.leads() || limits.check_rate == 0 || is_paused {
             return None;
         }
-        let (round, now) = (&check.round, self.clock.now().0);
+        let round = &check.round;
+        let now = self.clock.now().0;
         let patience_ms = PATIENCE_CHECKS * self.config.member_check_ticks * self.config.tick_ms;
         if round.is_open {
             let is_up = |node| node == self.config.node || self.leadership.is_responsive(node, self.now);
@@ -57,7 +59,8 @@ impl Replica {
     }
 
     fn is_pass_overdue(&self) -> bool {
-        let (limits, check) = (&self.members.limits, &self.members.consistency);
+        let limits = &self.members.limits;
+        let check = &self.members.consistency;
         let slack_ms = OVERDUE_CHECKS * self.config.member_check_ticks * self.config.tick_ms;
         let uptime_ms = self.now * self.config.tick_ms;
         if limits.level < FeatureLevel::V0_2 || limits.check_rate == 0 || uptime_ms < slack_ms {

@@ -30,7 +30,8 @@ impl Replica {
         }
         // `Snapshot` is the only state in which raft-rs sends nothing.
         let progress = self.progress(follower).expect("the follower is paused");
-        let (state, paused) = (progress.state, progress.paused);
+        let state = progress.state;
+        let paused = progress.paused;
         progress.state = ProgressState::Snapshot;
         self.step_raft(response);
         let progress = self.progress(follower).expect("a response changes no membership");
@@ -63,7 +64,8 @@ impl Replica {
     }
 
     pub(super) fn step_append_response(&mut self, response: Message) {
-        let (follower, is_current) = (response.from, self.leads_in(response.term));
+        let follower = response.from;
+        let is_current = self.leads_in(response.term);
         let progress = self.progress(follower).filter(|progress| progress.state != ProgressState::Replicate);
         match progress {
             Some(progress) if is_stale_rejection(&response, progress) => {}

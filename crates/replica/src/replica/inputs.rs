@@ -272,7 +272,8 @@ impl Replica {
     /// are storing entries, have disk space, aren't suspects and are healthy. Outgoing voters
     /// aren't considered.
     pub(super) fn hand_over(&mut self) {
-        let (raft, voters) = (&self.raft.raft, &self.membership.voters);
+        let raft = &self.raft.raft;
+        let voters = &self.membership.voters;
         let can_lead = |id: NodeId| {
             let is_responsive = self.leadership.is_responsive(id, self.now);
             id.0 != raft.id && is_responsive && voters.contains(&id)
@@ -280,7 +281,8 @@ impl Replica {
         let voters = raft.prs().iter().filter(|(id, _)| can_lead(NodeId(**id)));
         let group_view = self.group_view();
         let rank = |id: u64, matched| {
-            let (stores_entries, node) = (self.membership_changes.stores_entries(NodeId(id)), NodeId(id));
+            let stores_entries = self.membership_changes.stores_entries(NodeId(id));
+            let node = NodeId(id);
             let has_space = self.disk_space.has_space(node);
             (stores_entries, has_space, self.credibility(node), group_view.rank(node), matched, id)
         };

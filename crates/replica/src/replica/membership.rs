@@ -165,7 +165,9 @@ impl Replica {
     /// Proposes to update this server's member record if its addresses or feature levels are
     /// outdated.
     pub(super) fn announce(&mut self) {
-        let (node, directory, levels) = (self.config.node, self.config.directory, self.config.levels);
+        let node = self.config.node;
+        let directory = self.config.directory;
+        let levels = self.config.levels;
         let change = Change::Announce { node, directory, addresses: self.config.addresses.clone(), levels };
         let is_outdated = self.members.get(node).is_some() && !is_recorded(&change, &self.members);
         if is_outdated && self.leader().is_some() && !self.requests.is_stopping() {

@@ -70,7 +70,8 @@ impl Replica {
         if !self.monitor.on_tick() || self.new_server.has_left() {
             return;
         }
-        let (raft, leads) = (&self.raft.raft, self.leads());
+        let raft = &self.raft.raft;
+        let leads = self.leads();
         let followers = raft.prs().iter().filter(|(id, _)| leads && **id != raft.id);
         let stored = followers.map(|(id, progress)| (NodeId(*id), Index(progress.matched)));
         self.monitor.observe_followers(Index(raft.raft_log.last_index()), stored);

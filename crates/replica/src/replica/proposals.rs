@@ -266,7 +266,8 @@ impl Replica {
 
     /// On a leader, appends an [empty entry](empty_entries) if one is due at this tick.
     pub(super) fn append_empty_entry(&mut self) {
-        let (last, uptime_ms) = (Index(self.raft.raft.raft_log.last_index()), self.clock.uptime_ms());
+        let last = Index(self.raft.raft.raft_log.last_index());
+        let uptime_ms = self.clock.uptime_ms();
         let is_turn = self.now.is_multiple_of((empty_entries::INTERVAL_MS / self.config.tick_ms).max(1));
         // Under a quota, the log may be at rest although proposals wait.
         let is_idle = self.leads() && self.applied == last && !self.is_throttled();

@@ -233,7 +233,8 @@ impl Replica {
         if !self.trim.exceeds_limit(self.raft.store()) {
             return;
         }
-        let (followers, has_space) = (self.followers_in_log(), !self.disk_space.is_own_low());
+        let followers = self.followers_in_log();
+        let has_space = !self.disk_space.is_own_low();
         if let Some(position) = self.trim.position(self.raft.store(), self.applied, &followers, has_space) {
             self.raft.mut_store().trim(position);
             let persist = Persist { trim_to: Some(position), ..Persist::default() };
@@ -246,10 +247,12 @@ impl Replica {
     /// Returns the followers of this leader and the archiver, except for those that need trimmed
     /// entries.
     pub(super) fn followers_in_log(&self) -> Vec<Follower> {
-        let (raft, log) = (&self.raft.raft, self.raft.store());
+        let raft = &self.raft.raft;
+        let log = self.raft.store();
         let others = raft.prs().iter().filter(|(id, _)| self.leads() && **id != raft.id);
         let followers = others.map(|(id, progress)| {
-            let (node, snapshot) = (NodeId(*id), log.snapshot_for(NodeId(*id)));
+            let node = NodeId(*id);
+            let snapshot = log.snapshot_for(NodeId(*id));
             let last = match progress.state {
                 ProgressState::Probe => Index(progress.next_idx - 1),
                 ProgressState::Replicate => Index(progress.matched),

@@ -135,7 +135,8 @@ impl Replica {
         let conf_state = ConfState::of_voters(self.members.iter().map(|(node, _)| node));
         let applied = Applied { index: entry.index, term: entry.term, conf_state, ..Applied::default() };
         // No member needs an earlier entry. The disk drops them at the next trim.
-        let (hard_state, trimmed) = (self.first_hard_state(entry), (entry.index, entry.term));
+        let hard_state = self.first_hard_state(entry);
+        let trimmed = (entry.index, entry.term);
         let log = Restored { hard_state, applied, trimmed, ..Restored::default() };
         self.raft = raw_node(&self.config, log);
         self.update_membership();

@@ -45,7 +45,8 @@ impl Replica {
     /// On a leader: a healthy voter with more credible data.
     fn more_credible_voter(&self) -> Option<NodeId> {
         self.members.mismatch()?;
-        let (health, group_view) = (self.health()?, self.group_view());
+        let health = self.health()?;
+        let group_view = self.group_view();
         let candidates = health.members.iter().filter(|member| {
             member.fault.is_none()
                 && self.members.get(member.node).is_some_and(|record| record.may_vote())

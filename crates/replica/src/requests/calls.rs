@@ -275,7 +275,8 @@ mod tests {
 
     #[test]
     fn an_answered_client_leaves_nothing_behind() {
-        let (mut calls, mut answers) = (empty(), Vec::new());
+        let mut calls = empty();
+        let mut answers = Vec::new();
         calls.push(Ticket(1), keep_alive(1), 100);
         calls.mark_proposed(1, 0);
         calls.propose_again();

@@ -21,7 +21,8 @@ impl RetryTimeout {
     /// there's time for a second retry. The minimum is two election timeouts, or a quarter of the
     /// request timeout if that's shorter.
     pub(crate) fn new(config: &Config) -> RetryTimeout {
-        let (elections, timeout) = (2 * u64::from(config.election_ticks), config.request_timeout_ticks);
+        let elections = 2 * u64::from(config.election_ticks);
+        let timeout = config.request_timeout_ticks;
         let min = elections.min(timeout / 4).max(1);
         RetryTimeout { min, max: (4 * min).min(timeout / 2).max(1), latency: 0 }
     }

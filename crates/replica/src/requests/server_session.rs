@@ -332,7 +332,8 @@ impl ServerSession {
     pub(crate) fn give_up(&mut self, why: GiveUp, answers: &mut Answers) {
         let mut proposed = std::mem::take(&mut self.proposed);
         self.writes.retain(|write @ Write { waiter, .. }| {
-            let (ends, was_proposed) = (waiter.must_end(why), proposed > 0);
+            let ends = waiter.must_end(why);
+            let was_proposed = proposed > 0;
             proposed = proposed.saturating_sub(1);
             if ends {
                 self.bytes -= waiter.bytes();

@@ -107,7 +107,9 @@ mod tests {
         fn run(&self) -> Vec<u64> {
             let config = Config { request_timeout_ticks: 20, ..Config::new(GroupId(1), NodeId(1), 7) };
             let server = NodeId(2);
-            let (mut throttle, mut end, mut applied) = (Throttle::default(), 50_000, 0);
+            let mut throttle = Throttle::default();
+            let mut end = 50_000;
+            let mut applied = 0;
             let tick = |now: u64| {
                 let before = end;
                 while end < before + 100 && !throttle.is_exhausted(Index(end)) {

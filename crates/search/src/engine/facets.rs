@@ -22,7 +22,8 @@ pub(super) fn merge_equal(
     selection: &mut Selection,
     column: &Source,
 ) -> Result<BTreeMap<u64, u64>> {
-    let (fields, mut counts) = (&context.schema.fields, BTreeMap::new());
+    let fields = &context.schema.fields;
+    let mut counts = BTreeMap::new();
     let field = match column {
         Source::Row(field) => Some(*field),
         Source::Document { path, .. } => fields.iter().position(|field| field.path == path),

@@ -36,7 +36,8 @@ pub(super) fn select(context: &mut Context, query: &Query, keys: Option<&Keys>) 
     let (mut ids, is_exact) = match (keys, &query.filter) {
         (Some(keys), _) => (context.ids_of(keys)?, false),
         (None, Node::Not(child)) if has_exact_spans(child) => {
-            let (mut ids, mut excluded) = (candidates(context, &Node::All)?, candidates(context, child)?);
+            let mut ids = candidates(context, &Node::All)?;
+            let mut excluded = candidates(context, child)?;
             excluded.sort_unstable();
             ids.retain(|id| excluded.binary_search(id).is_err());
             (ids, true)
@@ -107,12 +108,14 @@ fn spans(context: &mut Context, node: &Node, rows: u64) -> Result<Vec<Span>> {
         Node::And(_) | Node::Near { .. } | Node::Weighted(..) if !node.children().is_empty() => {
             // Patterns come last, so that a rarer condition limits their expansion.
             let (plain, patterns): (Vec<_>, Vec<_>) = node.children().iter().partition(|it| !has_pattern(it));
-            let (mut rarest, mut fewest) = (Vec::new(), u64::MAX);
+            let mut rarest = Vec::new();
+            let mut fewest = u64::MAX;
             for child in plain.into_iter().chain(patterns) {
                 let spans = spans(context, child, rows.min(fewest))?;
                 let postings = spans.iter().map(|span| span.count).fold(0, u64::saturating_add);
                 if postings <= fewest {
-                    (rarest, fewest) = (spans, postings);
+                    rarest = spans;
+                    fewest = postings;
                 }
             }
             rarest

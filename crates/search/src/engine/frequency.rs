@@ -90,7 +90,8 @@ pub(super) fn document_frequency(
     lengths: &[u64],
 ) -> Result<f64> {
     let lists = || names.iter().zip(lengths).filter(|(_, length)| **length > 0);
-    let (mut postings, mut longest) = (0, 0);
+    let mut postings = 0;
+    let mut longest = 0;
     for (name, length) in lists() {
         let remaining = length.saturating_sub(count_removed(context, name)?);
         postings = remaining.saturating_add(postings);
@@ -112,7 +113,8 @@ pub(super) fn document_frequency(
     let windows = (size / POSTINGS_PER_WINDOW).clamp(WINDOWS_MIN, WINDOWS_MAX);
     let part = lengths.iter().fold(0, |sum: u64, length| sum.saturating_add(*length)) / windows;
     let shift = part / (windows + 1);
-    let (mut position, mut ratios) = (shift, Vec::new());
+    let mut position = shift;
+    let mut ratios = Vec::new();
     for (name, length) in lists() {
         while position < *length {
             let first =
@@ -142,7 +144,8 @@ fn sample(
     first_id: u64,
     count: usize,
 ) -> Result<Sample> {
-    let (mut ids, mut last_id) = (Vec::new(), u64::MAX);
+    let mut ids = Vec::new();
+    let mut last_id = u64::MAX;
     for (name, _) in names.iter().zip(lengths).filter(|(_, length)| **length > 0) {
         let batch = context.index.postings(name, (0, first_id), count)?;
         context.hold(ID_BYTES * batch.len())?;
@@ -162,7 +165,8 @@ fn sample(
 
 /// Counts the postings of a list that are only waiting to be purged.
 fn count_removed(context: &mut Context, name: &[u8]) -> Result<u64> {
-    let (mut count, mut next) = (0, context.hidden.first().copied());
+    let mut count = 0;
+    let mut next = context.hidden.first().copied();
     while let Some(id) = next {
         let batch = context.index.postings(name, (0, id), BATCH)?;
         context.spend(batch.len() as u64)?;

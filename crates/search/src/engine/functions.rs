@@ -100,7 +100,8 @@ fn text(value: &Value) -> Result<&[u8]> {
 
 /// Counts occurrences, including those that overlap.
 fn contains(context: &mut Context, values: &[Value]) -> Result<Value> {
-    let (haystack, needle) = (text(&values[0])?, text(&values[1])?);
+    let haystack = text(&values[0])?;
+    let needle = text(&values[1])?;
     let mut count = 0.0;
     for start in 0..=haystack.len() {
         // Charging in small parts lets a read be interrupted.

@@ -19,7 +19,8 @@ type Found = (u64, Vec<u64>);
 
 pub(super) fn as_selected(context: &mut Context, mut selection: Selection, page: Page) -> Result<Found> {
     let known_total = selection.known_total(context);
-    let (mut seen, mut ids) = (0, Vec::new());
+    let mut seen = 0;
+    let mut ids = Vec::new();
     while (known_total.is_none() || seen < page.end())
         && let Some(id) = selection.next(context)?
     {
@@ -40,7 +41,9 @@ pub(super) fn by_score(
     page: Page,
 ) -> Result<Found> {
     scorer.use_postings(context)?;
-    let (mut seen, mut top, mut floor) = (0, Top::new(page.end()), None);
+    let mut seen = 0;
+    let mut top = Top::new(page.end());
+    let mut floor = None;
     let is_union = selection.is_union_of_lists(context);
     while let Some(id) = match &mut scorer.ranker {
         // The ranker reads the same lists as the selection, so one pass can do both jobs.
@@ -71,7 +74,8 @@ pub(super) fn by_value(
     {
         return Ok(found);
     }
-    let (mut seen, mut top) = (0, Top::new(page.end()));
+    let mut seen = 0;
+    let mut top = Top::new(page.end());
     while let Some(id) = selection.next(context)? {
         seen += 1;
         let key = direction.key(source.read(context, id)?);
@@ -106,7 +110,9 @@ fn by_list(
         return Ok(None);
     }
     let list = list::ordered(field);
-    let (len, mut walked, mut top) = (context.list_len(&list)?, 0, Top::new(page.end()));
+    let len = context.list_len(&list)?;
+    let mut walked = 0;
+    let mut top = Top::new(page.end());
     let mut offer = |context: &mut Context, id, value| {
         top.offer(context, (direction.key(value), direction.tiebreaker(id)), id, Value::BYTES)
     };

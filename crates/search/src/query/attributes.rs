@@ -56,7 +56,8 @@ pub(super) fn apply(parser: &mut Parser, node: Option<Node>) -> Parsed {
         Some(node) => (1.0, node),
         None => return Ok(None),
     };
-    let (mut slop, mut in_order) = (None, false);
+    let mut slop = None;
+    let mut in_order = false;
     for attribute in attributes {
         match (attribute.name.as_str(), &mut node) {
             ("weight", _) => weight = attribute.number()?,

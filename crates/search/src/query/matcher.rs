@@ -153,7 +153,8 @@ fn has_window(mut lists: Vec<&[u32]>, slop: u32, in_order: bool, meter: &mut dyn
     let width_max = slop.saturating_add(lists.len() as u32 - 1);
     loop {
         meter.spend(1 + lists.len() as u64 / 4)?;
-        let (mut leftmost, mut end) = ((u32::MAX, 0), 0);
+        let mut leftmost = (u32::MAX, 0);
+        let mut end = 0;
         for (index, list) in lists.iter_mut().enumerate() {
             while in_order && list.first().is_some_and(|position| *position <= end) {
                 *list = &list[1..];

@@ -94,7 +94,8 @@ impl Shape {
 
 /// Backtracks only to the most recent star, so the work is at most the product of the lengths.
 fn matches_glob(parts: &[Part], term: &[u8], meter: &mut dyn Meter) -> Result<bool> {
-    let (mut part, mut at) = (0, 0);
+    let mut part = 0;
+    let mut at = 0;
     let mut retry = None;
     let mut work = 0_u64;
     loop {

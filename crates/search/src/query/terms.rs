@@ -115,7 +115,8 @@ fn phrase(parser: &mut Parser, token: Token) -> Result<Node> {
 }
 
 fn word(parser: &mut Parser, word: &[u8], is_verbatim: bool) -> Result<Node> {
-    let (schema, scope) = (parser.schema, parser.scope.clone());
+    let schema = parser.schema;
+    let scope = parser.scope.clone();
     if word.is_empty() && !scope.iter().any(|field| schema.fields[*field].index_empty) {
         return Err(Error::invalid(NEEDS_INDEXEMPTY));
     }

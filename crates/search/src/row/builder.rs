@@ -260,7 +260,8 @@ impl Analyzer<'_> {
     }
 
     fn vector(&self, shape: &VectorField, value: &Value) -> Result<Option<Bytes>> {
-        let (size, dimensions) = (shape.bytes(), shape.dimensions);
+        let size = shape.bytes();
+        let dimensions = shape.dimensions;
         let not_a_vector = || failure(self.field, format_args!("Expected one array of {dimensions} numbers"));
         match (self.schema.key_type, value) {
             (_, Value::Missing | Value::Null) => Ok(None),

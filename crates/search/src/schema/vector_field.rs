@@ -79,7 +79,9 @@ impl VectorField {
         let algorithm = choose(&Algorithm::NAMES, "vector similarity algorithm", arguments)?;
         let name = name_of(&Algorithm::NAMES, algorithm);
         let options = &mut Arguments::new(arguments.list("vector similarity number of parameters")?);
-        let (mut component, mut dimensions, mut metric) = (None, None, None);
+        let mut component = None;
+        let mut dimensions = None;
+        let mut metric = None;
         let mut tuning = BTreeMap::new();
         while let Some(option) = options.keyword() {
             let label = format!("vector similarity {name} index {}", option.to_ascii_lowercase());

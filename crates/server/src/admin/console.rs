@@ -124,7 +124,8 @@ async fn route(
     let service = service.ok_or_else(starting)?;
     let (head, body) = request.into_parts();
     access::check_host(head.headers.get(HOST), &service.settings)?;
-    let (path, is_get) = (head.uri.path(), matches!(head.method, Method::GET | Method::HEAD));
+    let path = head.uri.path();
+    let is_get = matches!(head.method, Method::GET | Method::HEAD);
     if let Some((_, media_type, text)) = ASSETS.iter().find(|(own, ..)| *own == path && is_get) {
         return Ok(response(media_type, Bytes::from_static(text.as_bytes())));
     }

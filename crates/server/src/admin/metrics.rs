@@ -70,7 +70,8 @@ fn add_requests(exposition: &mut Exposition, service: &Service) {
 }
 
 fn add_clients(exposition: &mut Exposition, service: &Service) {
-    let (metrics, status) = (service.core.metrics(), service.core.status());
+    let metrics = service.core.metrics();
+    let status = service.core.status();
     exposition.gauge("pontoon_clients", "Connected clients.", service.clients.len());
     exposition.counter("pontoon_connections_total", "Accepted client connections.", metrics.accepted.get());
     exposition.counter(
@@ -105,7 +106,8 @@ fn add_clients(exposition: &mut Exposition, service: &Service) {
 }
 
 fn add_cluster(exposition: &mut Exposition, service: &Service, status: &ServerStatus) {
-    let (metrics, replica) = (service.core.metrics(), service.core.status().replica);
+    let metrics = service.core.metrics();
+    let replica = service.core.status().replica;
     let leads = u32::from(status.role == Role::Leader);
     exposition.gauge(
         "pontoon_has_leader",
@@ -280,7 +282,8 @@ fn add_databases(exposition: &mut Exposition, databases: &[DatabaseStatus]) {
 }
 
 fn add_disk(exposition: &mut Exposition, service: &Service) {
-    let (metrics, status) = (service.core.metrics(), service.core.status());
+    let metrics = service.core.metrics();
+    let status = service.core.status();
     exposition.histograms(
         "pontoon_log_sync_seconds",
         "Log write latency, including fsync.",

@@ -125,7 +125,8 @@ impl AccessLog {
         let [object, user] = names.map(|text| Bytes::copy_from_slice(cut(text)));
         let refusal = Refusal { reason, context, object, user };
         *self.counts.lock().entry(reason).or_default() += 1;
-        let (at, updated_ms) = (Instant::now(), UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64);
+        let at = Instant::now();
+        let updated_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as i64;
         let len_max = service.adjustable.access_log_len_max();
         let mut entries = self.entries.lock();
         let is_same = |entry: &Entry| entry.refusal == refusal && at - entry.at <= GROUPING_TIME;
@@ -191,7 +192,8 @@ pub(crate) struct AuditRecord {
 impl AuditRecord {
     /// The record of a command whose outcome isn't known yet.
     pub(crate) fn new(command: &'static str, state: &ConnectionState) -> AuditRecord {
-        let (user, address) = (state.client.labels().user.clone(), state.client.address);
+        let user = state.client.labels().user.clone();
+        let address = state.client.address;
         AuditRecord { user, address, command, outcome: "unknown".to_string() }
     }
 

@@ -295,7 +295,8 @@ impl<'a> Connection<'a> {
                 if std::mem::replace(&mut has_slept, true) {
                     self.prefetch();
                 }
-                let (reader, timer) = (reads.then_some(&mut reader), wake_at.map(|_| timer.as_mut()));
+                let reader = reads.then_some(&mut reader);
+                let timer = wake_at.map(|_| timer.as_mut());
                 match self.poll_event(context, reader, &mut writer, timer) {
                     Poll::Pending if next == Next::Turn => Poll::Ready(Ok(Event::Other)),
                     Poll::Pending => {

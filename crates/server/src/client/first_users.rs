@@ -121,7 +121,8 @@ pub(crate) async fn follow_password(service: Arc<Service>) {
 /// of this user. With `--reset-default-user`, the user gets this password in any case, and all
 /// permissions.
 async fn set_first_password(service: &Service, password: &Reloaded<String>) {
-    let (core, resets) = (&service.core, service.settings.resets_default_user);
+    let core = &service.core;
+    let resets = service.settings.resets_default_user;
     // Until this server has replayed the log, its users may be outdated.
     catch_up(core).await;
     while service.is_rejoining() {

@@ -131,7 +131,8 @@ impl Listener {
         let mut answering = pin!(service.answer_members());
         let mut reporter = new_reporter(&service);
         let mut reporting = Box::pin(report_subscriptions(&service, &mut reporter));
-        let (mut port, mut notices) = (self.port, service.core.notices());
+        let mut port = self.port;
+        let mut notices = service.core.notices();
         loop {
             tokio::select! {
                 Ok(()) = notices.changed() => port.set_out_of_service(notices.borrow().outage.is_some()),
@@ -196,7 +197,8 @@ impl Connections {
         };
         // A connection works without these options, too.
         let _ = pontoon_net::set_client_options(&stream);
-        let (service, stop) = (self.service.clone(), self.stop.clone());
+        let service = self.service.clone();
+        let stop = self.stop.clone();
         let serve = async move {
             // Moves the socket from the runtime that accepted it to the runtime of this thread.
             match stream.into_std().and_then(TcpStream::from_std) {

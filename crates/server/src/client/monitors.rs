@@ -54,7 +54,8 @@ impl Monitors {
     }
 
     pub(crate) fn add(self: &Arc<Monitors>) -> Monitor {
-        let (mut feeds, feed) = (self.feeds.lock(), Arc::default());
+        let mut feeds = self.feeds.lock();
+        let feed = Arc::default();
         feeds.push(Arc::clone(&feed));
         self.exist.store(true, Ordering::Relaxed);
         Monitor { monitors: self.clone(), feed }
@@ -63,7 +64,8 @@ impl Monitors {
     /// Shows a client's request to all monitors.
     pub(crate) fn show(&self, words: &[Bytes], state: &ConnectionState) {
         let time = UNIX_EPOCH.elapsed().unwrap_or_default();
-        let (seconds, micros) = (time.as_secs(), time.subsec_micros());
+        let seconds = time.as_secs();
+        let micros = time.subsec_micros();
         let mut line = format!("+{seconds}.{micros:06} [{} {}]", state.database, state.client.address);
         let secrets = BTreeSet::from_iter(secrets(words));
         for (at, word) in words.iter().enumerate() {

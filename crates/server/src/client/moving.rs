@@ -87,7 +87,8 @@ pub(crate) async fn move_clients(service: Arc<Service>) {
 /// With `cluster-mode strict`, hands over leadership, and then redirects the clients to the leader.
 /// In the other order, a client that asks for the map after `-MOVED` would be sent back here.
 pub(crate) async fn redirect_clients(service: Arc<Service>) {
-    let (core, own) = (&service.core, service.settings.node);
+    let core = &service.core;
+    let own = service.settings.node;
     let replica = core.status().replica;
     let is_alone = replica.membership.voters.iter().all(|voter| *voter == own);
     if core.limits().cluster_mode != ClusterMode::Strict || service.clients.len() == 0 || is_alone {

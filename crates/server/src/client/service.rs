@@ -152,7 +152,8 @@ impl Service {
     /// have applied the log entry that raised the cluster's limits. The state machine checks the
     /// requests again.
     pub(crate) fn limits(&self) -> Limits {
-        let (in_force, own) = (self.core.limits(), &self.settings.cluster.limits);
+        let in_force = self.core.limits();
+        let own = &self.settings.cluster.limits;
         Limits {
             key_bytes_max: in_force.key_bytes_max.max(own.key_bytes_max),
             value_bytes_max: in_force.value_bytes_max.max(own.value_bytes_max),

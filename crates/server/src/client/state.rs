@@ -192,7 +192,8 @@ impl ConnectionState {
 
     /// Returns false if the name or the password is wrong.
     pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8], service: &Service) -> bool {
-        let (users, hash) = (service.users(), hash_password(password));
+        let users = service.users();
+        let hash = hash_password(password);
         let Some(user) = users.get(name).filter(|user| user.accepts(&hash)) else { return false };
         if let Some(proxy) = &mut self.proxy {
             proxy.login = Some([b"AUTH", name, password].map(Bytes::copy_from_slice).into());

@@ -72,17 +72,20 @@ impl Statistics {
 
     /// Measures the traffic per second, until the server stops.
     pub(crate) async fn measure_rate(&self, core: &CoreHandle) {
-        let (mut before, mut since) = (core.command_totals(), Instant::now());
+        let mut before = core.command_totals();
+        let mut since = Instant::now();
         loop {
             tokio::time::sleep(RATE_INTERVAL).await;
-            let (totals, now) = (core.command_totals(), Instant::now());
+            let totals = core.command_totals();
+            let now = Instant::now();
             let rate = |count: u64| count as f64 / now.duration_since(since).as_secs_f64();
             *self.rates.lock() = Rates {
                 requests: rate(totals.requests - before.requests),
                 received_bytes: rate(totals.received_bytes - before.received_bytes),
                 sent_bytes: rate(totals.sent_bytes - before.sent_bytes),
             };
-            (before, since) = (totals, now);
+            before = totals;
+            since = now;
         }
     }
 }

@@ -114,7 +114,8 @@ mod tests {
 
     #[test]
     fn addresses_stay_unique_when_the_ports_run_out() {
-        let (pool, transport) = (Arc::<StreamAddresses>::default(), "10.0.0.5:41822".parse().unwrap());
+        let pool = Arc::<StreamAddresses>::default();
+        let transport = "10.0.0.5:41822".parse().unwrap();
         let reserved: Vec<_> = (1..=5000).map(|stream| pool.reserve(transport, stream, 4096..8192)).collect();
         let addresses: HashSet<_> = reserved.iter().map(|one| one.address).collect();
         assert_eq!((addresses.len(), addresses.iter().filter(|one| one.is_ipv4()).count()), (5000, 4096));
@@ -126,8 +127,8 @@ mod tests {
     fn addresses_stay_unique_and_ordinary_through_a_split() {
         let [old, new] = [(); 2].map(|()| Arc::<StreamAddresses>::default());
         let reserve = |pool: &Arc<StreamAddresses>, slots: &str, count| {
-            let (transport, ports) =
-                ("10.0.0.5:41822".parse().unwrap(), share(NodeId(6), slots.parse().unwrap()));
+            let transport = "10.0.0.5:41822".parse().unwrap();
+            let ports = share(NodeId(6), slots.parse().unwrap());
             Vec::from_iter((0..count).map(|stream| pool.reserve(transport, stream, ports.clone())))
         };
         let before = reserve(&old, "0-16383", 1000);

@@ -137,7 +137,8 @@ impl CoreHandle {
             // After 2^32 connections, ids start again, and an old connection may still have this
             // id.
             if Arc::ptr_eq(wanted, reactor) && reactor.connect(id) {
-                let (reactor, core) = (reactor.clone(), self.clone());
+                let reactor = reactor.clone();
+                let core = self.clone();
                 let user = Principal::default();
                 return ClientHandle { id, user, batch: Vec::new(), last_batch_len: 0, reactor, core };
             }
@@ -152,7 +153,8 @@ impl CoreHandle {
 
     /// Submits commands, and returns their answers in the same order.
     pub(crate) async fn execute(&self, commands: Vec<Command>) -> Vec<Answer> {
-        let (mut handle, count) = (self.connect(), commands.len());
+        let mut handle = self.connect();
+        let count = commands.len();
         for (command, number) in commands.into_iter().zip(0..) {
             handle.add(number, Request::Plain(command), None);
         }

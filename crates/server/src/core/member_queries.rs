@@ -54,7 +54,8 @@ impl MemberQueries {
 
     /// The connected members except for standbys, which would keep clients waiting.
     fn others(&self) -> Vec<NodeId> {
-        let (mut others, members) = (self.core.status().connected, self.core.members());
+        let mut others = self.core.status().connected;
+        let members = self.core.members();
         others.retain(|node| !members.is_standby(*node));
         others
     }

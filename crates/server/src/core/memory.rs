@@ -257,7 +257,8 @@ impl Memory {
     /// Returns whether a thread may produce more replies after waiting for `waited`. Evicts stalled
     /// connections, and also slow ones once the wait reaches [`WAIT_MAX`].
     fn make_room_for_replies(&self, waited: Duration, limits: &Limits) -> bool {
-        let (mut holders, is_late) = (self.holders.lock(), waited >= WAIT_MAX);
+        let mut holders = self.holders.lock();
+        let is_late = waited >= WAIT_MAX;
         while self.total.get().large_replies > self.reply_bytes_max(limits) {
             match self.victim(&holders, |usage| usage.large_replies) {
                 Some((is_stalled, id)) if is_stalled || is_late => {

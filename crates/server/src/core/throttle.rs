@@ -45,7 +45,8 @@ impl Throttle {
 
     /// Returns the delay for a request. It only starts, and checks the throttle, once it's polled.
     pub(crate) fn delay(&self, request: &Request) -> Delay {
-        let (databases, mut changes) = (growing(request), self.changes.subscribe());
+        let databases = growing(request);
+        let mut changes = self.changes.subscribe();
         Box::pin(async move {
             let _ = tokio::time::timeout(DELAY_MAX, changes.wait_for(|throttled| throttled & databases == 0))
                 .await;

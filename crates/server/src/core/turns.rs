@@ -273,7 +273,8 @@ mod tests {
     #[test]
     fn a_monopolizing_connection_yields_for_one_timeout() {
         let start = Instant::now();
-        let (mut turns, mut now) = (queue_of(1, start), start + TIMEOUT);
+        let mut turns = queue_of(1, start);
+        let mut now = start + TIMEOUT;
         let turn = turns.begin(start).expect("a connection is waiting");
         turns.end(&turn, now);
         let turn = turns.begin(now).expect("a deprioritized connection may use the idle thread");

@@ -68,7 +68,7 @@ impl Diagnostics {
             if !self.core.status().accepts_clients {
                 continue;
             }
-            let (at, asked_ms) = (Instant::now(), unix_ms());
+            let asked_ms = unix_ms();
             let records = self.core.members();
             let mut members: BTreeMap<_, _> = records.iter().map(|(node, _)| (node.0, None)).collect();
             for (answer, round_trip) in self.members.ask_timed(vec![SAMPLE]).await {
@@ -79,7 +79,7 @@ impl Diagnostics {
                 members.entry(sample.server).and_modify(|known| *known = Some(sample));
             }
             members.insert(own.server, Some(own));
-            self.history.add(Frame { at, members });
+            self.history.add(Frame { at: Instant::now(), members });
         }
     }
 
@@ -95,7 +95,8 @@ impl Diagnostics {
         {
             return health;
         }
-        let (mut verdicts, mut voter_sets) = (Vec::new(), Vec::new());
+        let mut verdicts = Vec::new();
+        let mut voter_sets = Vec::new();
         let answers = self.members.ask(vec![HEALTH]).await;
         for view in answers.iter().flat_map(from_reply).chain([self.view()]) {
             match view {
@@ -119,9 +120,11 @@ impl Diagnostics {
     /// Returns the cluster's health, and the problems that it and this server's history show.
     pub(crate) async fn diagnose(&self) -> Diagnosis {
         let health = self.health().await;
-        let (server, frames, members) =
-            (self.settings.node.0, self.history.frames(), status::members(&self.core));
-        let (archive, consistency) = (self.archive.state(), status::consistency(&self.core));
+        let server = self.settings.node.0;
+        let frames = self.history.frames();
+        let members = status::members(&self.core);
+        let archive = self.archive.state();
+        let consistency = status::consistency(&self.core);
         let store_bytes = self.settings.store_bytes_within(pontoon_os::usable_memory_bytes());
         let case = Case {
             own: server,

@@ -226,7 +226,8 @@ impl ServerChecks<'_> {
 
     /// Reports a server whose samples are missing, unless the verdict already explains why.
     fn no_sample(&self) -> Option<Problem> {
-        let (Case { own, health, now, .. }, server) = (*self.case, self.server);
+        let Case { own, health, now, .. } = *self.case;
+        let server = self.server;
         let is_explained = health.leader.is_none()
             || health.fault(server).is_some()
             || health.standby(server).is_some()
@@ -251,7 +252,9 @@ impl ServerChecks<'_> {
     /// Reports a restart after a crash. This is always a past problem, because a server that is
     /// still down is reported as silent.
     fn crashed(&self) -> Option<Problem> {
-        let (mut count, mut last, mut uptime_s) = (0, None, u64::MAX);
+        let mut count = 0;
+        let mut last = None;
+        let mut uptime_s = u64::MAX;
         for (at, sample) in
             self.case.frames.iter().filter_map(|frame| Some((frame.at, frame.get(self.server)?)))
         {
@@ -300,7 +303,8 @@ impl ServerChecks<'_> {
 
     fn low_memory_limit(&self) -> Option<Problem> {
         let sample = self.latest.get(self.server)?;
-        let (usable, needed) = (sample.usable_memory_bytes, sample.needed_memory_bytes);
+        let usable = sample.usable_memory_bytes;
+        let needed = sample.needed_memory_bytes;
         let text = format!(
             "Server {} is limited to {} MiB of memory, which large requests can exceed. Raise the container \
              or machine memory to {} MiB, or lower --memory-bytes or write-memory-max",
@@ -411,7 +415,8 @@ impl ServerChecks<'_> {
         // Use the slowest third, so that one snapshot or backup isn't mistaken for a trend.
         let borders = [0, 1, 2, 3].map(|third| measured[(measured.len() - 1) * third / 3]);
         let bytes_per_s = |third: usize| {
-            let ((start, before), (end, after)) = (borders[third], borders[third + 1]);
+            let (start, before) = borders[third];
+            let (end, after) = borders[third + 1];
             before.disk_free_bytes.saturating_sub(after.disk_free_bytes) / (end - start).as_secs().max(1)
         };
         let left_s = now.disk_free_bytes.checked_div((0..3).map(bytes_per_s).min()?);

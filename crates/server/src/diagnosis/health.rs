@@ -35,7 +35,8 @@ struct Concerns {
 
 /// Returns the cluster's current health if this server is the leader. Only the leader knows it.
 pub(crate) fn of_leader(core: &CoreHandle, settings: &Settings) -> Option<Health> {
-    let (judged, status) = (core.health()?, core.status());
+    let judged = core.health()?;
+    let status = core.status();
     let records = core.members();
     let concerns = Concerns {
         suspects: records.mismatch().map(|mismatch| status::ids(&mismatch.suspects)).unwrap_or_default(),

@@ -196,7 +196,8 @@ impl History {
 
 /// Finds the changes between the frames, the oldest first.
 pub(crate) fn events(frames: &[Arc<Frame>]) -> Vec<(Instant, Event)> {
-    let (mut events, mut known_term) = (Vec::new(), None);
+    let mut events = Vec::new();
+    let mut known_term = None;
     // For each member: the number of frames since its last sample, and whether it counts as gone.
     let mut absences = BTreeMap::<u64, (usize, bool)>::new();
     for (number, frame) in frames.iter().enumerate() {

@@ -79,7 +79,9 @@ impl Sampler {
         history: &History,
         port: &ClientPort,
     ) -> Sample {
-        let (status, disk, new) = (core.status(), core.metrics().disk(), self.growth(core, port.uptime));
+        let status = core.status();
+        let disk = core.metrics().disk();
+        let new = self.growth(core, port.uptime);
         let per_second = |count: u64| (count as f64 / new.uptime.as_secs_f64()).round() as u64;
         let percentiles = |times: &Times| [50.0, 99.0, 99.9].map(|percent| times.percentile_us(percent));
         // An fsync that hangs appears in no histogram.
@@ -190,7 +192,8 @@ fn leadership(
     has_applied: bool,
 ) -> Option<Leadership> {
     let health = health::of_leader(core, settings)?;
-    let (trace, frames) = (&core.metrics().trace, history.frames());
+    let trace = &core.metrics().trace;
+    let frames = history.frames();
     let lag = |member: &MemberHealth| {
         let matched = member.stored_index;
         // Under load, the trace covers less than a second.

@@ -83,7 +83,8 @@ fn cause(entry: &Entry, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -
 /// remaining voters form a quorum, because writes then don't wait for the slow ones.
 fn slow_disks(wait: Duration, server: u64, voters: &[NodeId], frames: &[Arc<Frame>]) -> Option<String> {
     let longest_fsync = |voter| frames.iter().filter_map(|frame| Some(frame.get(voter)?.fsync_us_max)).max();
-    let (mut slow, mut fast) = (Vec::new(), 0);
+    let mut slow = Vec::new();
+    let mut fast = 0;
     for NodeId(voter) in voters {
         match longest_fsync(*voter).map(Duration::from_micros) {
             // With group commit, a write may wait for two fsyncs.

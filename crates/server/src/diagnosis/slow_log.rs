@@ -304,8 +304,10 @@ mod tests {
 
     #[test]
     fn the_slowest_requests_outlast_newer_ones() {
-        let (log, get) = (SlowLog::default(), pontoon_kv::registry::find(b"get").expect("a command"));
-        let (pause, address) = (Duration::from_secs(1), ([127, 0, 0, 1], 1).into());
+        let log = SlowLog::default();
+        let get = pontoon_kv::registry::find(b"get").expect("a command");
+        let pause = Duration::from_secs(1);
+        let address = ([127, 0, 0, 1], 1).into();
         log.add((get, &words("GET k")), pause, &Trace::default(), address, Bytes::new());
         (0..200).for_each(|_| add(&log, &words("SET k v")));
         let slowest = log.slowest(Instant::now());

@@ -84,7 +84,8 @@ pub(crate) fn members(core: &CoreHandle) -> Vec<Member> {
 
 /// Lists the databases that have keys, a size limit or evictions in this shard.
 pub(crate) fn databases(core: &CoreHandle) -> Vec<DatabaseStatus> {
-    let (status, records) = (core.status(), core.members());
+    let status = core.status();
+    let records = core.members();
     let is_pinned_elsewhere =
         |number| records.pins.iter().any(|(pinned, slot)| pinned == number && !records.slots.contains(slot));
     let describe = |database: Database| {
@@ -115,9 +116,10 @@ pub(crate) fn databases(core: &CoreHandle) -> Vec<DatabaseStatus> {
 
 /// The findings of the consistency check, or `None` at feature level 1.
 pub(crate) fn consistency(core: &CoreHandle) -> Option<Consistency> {
-    let (records, now) = (core.members(), core.read_context().now);
-    let (pass, is_member) =
-        (records.consistency.last_pass.as_ref(), |node: &NodeId| records.get(*node).is_some());
+    let records = core.members();
+    let now = core.read_context().now;
+    let pass = records.consistency.last_pass.as_ref();
+    let is_member = |node: &NodeId| records.get(*node).is_some();
     let mismatch = records.mismatch().unwrap_or_default();
     (records.limits.level >= FeatureLevel::V0_2).then(|| Consistency {
         schedule: match records.limits.check_rate {

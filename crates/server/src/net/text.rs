@@ -33,7 +33,8 @@ fn is_invisible(letter: char) -> bool {
 
 /// Reverses [`escape`]. A backslash that begins no escape stands for itself.
 pub(crate) fn unescape(text: &str) -> Vec<u8> {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
+    let mut bytes = Vec::new();
+    let mut rest = text.as_bytes();
     let digit = |digit: &u8| char::from(*digit).to_digit(16).unwrap_or(0) as u8;
     loop {
         let (byte, length) = match rest {

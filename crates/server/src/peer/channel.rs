@@ -73,7 +73,8 @@ impl Channel {
     /// value only if there is no man in the middle.
     pub(super) fn binding(&self) -> Option<ChannelBinding> {
         let Channel::Encrypted(stream) = self else { return None };
-        let (output, label) = (ChannelBinding::default(), b"EXPORTER-Channel-Binding");
+        let output = ChannelBinding::default();
+        let label = b"EXPORTER-Channel-Binding";
         let binding = match &**stream {
             TlsStream::Client(stream) => stream.get_ref().1.export_keying_material(output, label, None),
             TlsStream::Server(stream) => stream.get_ref().1.export_keying_material(output, label, None),

@@ -325,7 +325,8 @@ fn limit_silence(stream: &TcpStream, purpose: Purpose) -> io::Result<()> {
 
 async fn run_handshake(mut channel: Channel, handshake: Handshake) -> Result<Connection, ConnectionError> {
     let mut handshake = handshake.on_channel(channel.binding());
-    let (mut read, mut out) = (BytesMut::new(), BytesMut::new());
+    let mut read = BytesMut::new();
+    let mut out = BytesMut::new();
     loop {
         let result = handshake.step(&mut read, &mut out);
         if !out.is_empty() {
@@ -374,7 +375,8 @@ mod tests {
             let opened = TcpStream::connect(address).await.expect("the listener is there");
             (opened, listener.accept().await.expect("a connection").0)
         };
-        let ((client, near), (far, server)) = (connect().await, connect().await);
+        let (client, near) = connect().await;
+        let (far, server) = connect().await;
         let identity =
             |node| Identity { node: NodeId(node), secret: b"secret".to_vec(), ..Identity::default() };
         let initiator = Handshake::initiator(identity(1), NodeId(2), Purpose::Messages, [1; 32]);
@@ -395,7 +397,8 @@ mod tests {
         let decrypted = run_handshake_over_tls(async |near, far| {
             let near = Channel::accept(near).await.expect("each certificate is accepted");
             let far = Channel::encrypt(far).await.expect("each certificate is accepted");
-            let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (near.split(), far.split());
+            let (mut from_near, mut to_near) = near.split();
+            let (mut from_far, mut to_far) = far.split();
             let _ = tokio::join!(copy(&mut from_near, &mut to_far), copy(&mut from_far, &mut to_near));
         });
         assert_eq!(relayed.await, [true; 2]);

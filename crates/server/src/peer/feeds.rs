@@ -127,9 +127,10 @@ impl Following {
 impl Follower {
     /// Starts a task for each shard, as soon as the member records or a feed tell of it.
     async fn follow_all(self: Arc<Follower>) {
-        let (mut members, mut progress) =
-            (self.context.routes.members.subscribe(), self.progress.subscribe());
-        let (mut followed, mut tasks) = (BTreeSet::new(), JoinSet::new());
+        let mut members = self.context.routes.members.subscribe();
+        let mut progress = self.progress.subscribe();
+        let mut followed = BTreeSet::new();
+        let mut tasks = JoinSet::new();
         loop {
             let known = members.borrow_and_update().clone();
             if known.slots.shard() != progress.borrow().cursors.own() {
@@ -182,7 +183,8 @@ impl Follower {
         let (_, servers) = topology.others().find(|(id, _)| *id == shard)?;
         let mut attempts = JoinSet::new();
         for (server, rank) in servers.into_iter().zip(0..) {
-            let (address, identity) = (server.addresses.peer.clone(), self.context.identity());
+            let address = server.addresses.peer.clone();
+            let identity = self.context.identity();
             attempts.spawn(async move {
                 sleep(HEAD_START * rank).await;
                 let connection = Connection::open_to(&address, identity, Purpose::Feed).await?;
@@ -248,7 +250,8 @@ pub(super) async fn serve(context: &Context, connection: Connection) -> Result<(
         encode_request(&["gap"], &mut out);
         return link.send(&mut out).await;
     };
-    let (notices, mut due) = (core.notices(), pin!(sleep(Duration::ZERO)));
+    let notices = core.notices();
+    let mut due = pin!(sleep(Duration::ZERO));
     while notices.borrow().outage.is_none() {
         let taken = poll_fn(|task| match feed.take(task.waker()) {
             Ok((messages, _)) if messages.is_empty() && due.as_mut().poll(task).is_pending() => Poll::Pending,
@@ -284,7 +287,8 @@ impl Link {
         if connection.peer.place.shard != Some(shard) {
             return Err(OTHER_SHARD);
         }
-        let (mut link, mut out) = (Link::new(connection), BytesMut::new());
+        let mut link = Link::new(connection);
+        let mut out = BytesMut::new();
         match after {
             Some(position) => encode_request(&["after", &position.0.to_string()], &mut out),
             None => encode_request(&["now"], &mut out),

@@ -253,7 +253,8 @@ impl Peers {
     /// to that member, without a report.
     pub fn send_snapshot(&self, group: GroupId, message: Message, source: Box<dyn SnapshotSource + Send>) {
         let context = self.shared.context.clone();
-        let (to, runtime) = (message.to, context.runtime.clone());
+        let to = message.to;
+        let runtime = context.runtime.clone();
         let mut snapshots = self.shared.snapshots.lock();
         snapshots.retain(|_, task| !task.is_finished());
         if let Some(unfinished) = snapshots.remove(&(group, to)) {

@@ -61,7 +61,8 @@ impl Peers {
         let topology = Topology { members: core.members(), masters: core.status().masters };
         let mut probes = JoinSet::new();
         for (server, rank) in topology.owners(ShardId::OWNER.0).into_iter().zip(0..) {
-            let (address, identity) = (server.addresses.peer.clone(), self.shared.context.identity());
+            let address = server.addresses.peer.clone();
+            let identity = self.shared.context.identity();
             probes.spawn(async move {
                 sleep(HEAD_START * rank).await;
                 let mut owner =

@@ -49,7 +49,8 @@ pub(super) async fn receive(context: &Context, route: &Route, connection: Connec
     let link = route.link(purpose);
     let (latest, replaced) = oneshot::channel();
     *link.receiver.0.lock() = Some(latest);
-    let (directory, shard) = (connection.peer.directory, connection.peer.place.shard);
+    let directory = connection.peer.directory;
+    let shard = connection.peer.place.shard;
     let build = connection.peer.build.clone();
     // A server that has just started knows the members' directories only after it has replayed its
     // log, and the feature level may rise at any time. Once the connection is closed, the other

@@ -32,7 +32,8 @@ pub(crate) struct Rival(String);
 /// Asks all contacts at once.
 pub(super) async fn check(context: &Context, contacts: &[String]) -> Result<(), Rival> {
     let ask = |contact: &String| {
-        let (contact, own) = (contact.clone(), context.identity());
+        let contact = contact.clone();
+        let own = context.identity();
         async move {
             match Connection::open_to(&contact, own.clone(), Purpose::Inquiry).await {
                 Ok(connection) if is_rival(&own, &connection.peer) => Err(Rival(contact)),

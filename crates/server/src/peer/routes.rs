@@ -120,7 +120,8 @@ impl Routes {
     /// Refuses removed members, wrong data directories, and binaries that don't support the
     /// cluster's feature level.
     pub(super) fn check(&self, peer: &Peer) -> Result<(), Refusal> {
-        let (members, node) = (self.members.borrow(), peer.node);
+        let members = self.members.borrow();
+        let node = peer.node;
         peer.build.levels.check(members.limits.level).map_err(|error| error.to_string())?;
         if peer.purpose == Purpose::Join {
             return Ok(());
@@ -171,13 +172,16 @@ impl Context {
         let route = routes.entry(node).or_insert_with(|| {
             let link = |purpose| Link::new(SendQueue::new(node, purpose, self.frame_bytes_max));
             let address = Mutex::new(address.to_string());
-            let (urgent, bulk) = (link(Purpose::Urgent), link(Purpose::Messages));
+            let urgent = link(Purpose::Urgent);
+            let bulk = link(Purpose::Messages);
             Arc::new(Route { node, address, source: watch::channel(None).0, urgent, bulk })
         });
         for purpose in [Purpose::Urgent, Purpose::Messages] {
             let mut sender = route.link(purpose).sender.lock();
             if sender.is_none() && !*self.stop.borrow() {
-                let (context, route, stop) = (self.clone(), route.clone(), self.stop.subscribe());
+                let context = self.clone();
+                let route = route.clone();
+                let stop = self.stop.subscribe();
                 *sender = Some(self.runtime.spawn(Sender { context, route, purpose, stop }.run()));
             }
         }

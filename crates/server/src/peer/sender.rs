@@ -116,9 +116,11 @@ impl SendQueue {
     /// Whether a message fits into a frame. If a longer one were sent, the receiver would close the
     /// connection each time.
     fn fits(&self, message: &Message) -> bool {
-        let (bytes, bytes_max) = (message_bytes(message), self.frame_bytes_max);
+        let bytes = message_bytes(message);
+        let bytes_max = self.frame_bytes_max;
         if bytes > bytes_max {
-            let (peer, kind) = (self.to.0, message.kind);
+            let peer = self.to.0;
+            let kind = message.kind;
             tracing::error!(peer, ?kind, bytes, bytes_max, "message not sent: it's too long");
         }
         bytes <= bytes_max
@@ -237,7 +239,8 @@ impl Sender {
         let mut backoff = BACKOFF_MIN;
         loop {
             let started = Instant::now();
-            let (mut stop, mut source) = (self.stop.clone(), self.route.source.subscribe());
+            let mut stop = self.stop.clone();
+            let mut source = self.route.source.subscribe();
             let connection = tokio::select! {
                 connection = Connection::open(&self.context, &self.route, self.purpose) => connection,
                 // The member has moved, so this attempt probably waits for its old address.
@@ -305,7 +308,8 @@ impl Sender {
         let (mut frames, mut socket) = connection.into_frames(self.context.message_decoder());
         let route = self.route.clone();
         let queue = &route.link(self.purpose).queue;
-        let (mut messages, mut out) = (Vec::new(), BytesMut::new());
+        let mut messages = Vec::new();
+        let mut out = BytesMut::new();
         let mut progress = VecDeque::new();
         let mut progress_due = tokio::time::Instant::now();
         loop {
@@ -347,7 +351,8 @@ impl Sender {
     }
 
     fn log_failure(&self, error: &ConnectionError) {
-        let (peer, address) = (self.route.node.0, self.route.address());
+        let peer = self.route.node.0;
+        let address = self.route.address();
         if self.context.log_throttle.allows(&format!("{peer} {error}")) {
             tracing::warn!(peer, address, reason = %error, "no connection to a member; retrying");
         }

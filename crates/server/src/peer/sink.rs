@@ -47,7 +47,8 @@ pub(super) async fn deliver(
     group: impl Into<Option<GroupId>>,
     event: impl Into<Event>,
 ) -> Result<(), Stopped> {
-    let (group, mut event) = (group.into(), event.into());
+    let group = group.into();
+    let mut event = event.into();
     loop {
         match sink.deliver(group, event) {
             Ok(()) => return Ok(()),

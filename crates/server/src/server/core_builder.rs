@@ -97,7 +97,8 @@ impl CoreBuilder {
         settings: &Settings,
         state: StateHandle,
     ) -> io::Result<Sender<Range<View>>> {
-        let ((sender, ranges), fatal) = (bounded(1), self.fatal.clone());
+        let (sender, ranges) = bounded(1);
+        let fatal = self.fatal.clone();
         let compared = self.compared.clone();
         let checker = Checker {
             node: settings.node,
@@ -130,7 +131,8 @@ impl CoreBuilder {
         let pinned = Arc::new(PinnedViews::new(self.fatal.clone()));
 
         // The replay may get the server killed, so the warning must come first.
-        let (mut memory_check, is_new) = (MemoryCheck::new(settings), machine.members().cluster.id.is_none());
+        let mut memory_check = MemoryCheck::new(settings);
+        let is_new = machine.members().cluster.id.is_none();
         memory_check.run(if is_new { &settings.cluster.limits } else { machine.limits() });
 
         let applier = Applier {

@@ -84,7 +84,8 @@ impl Newcomer<'_> {
         let identity = initial_member.identity(self.directory, self.addresses.clone());
         let throttle = LogThrottle::default();
         loop {
-            let (mut members, mut reasons) = (Vec::new(), Vec::new());
+            let mut members = Vec::new();
+            let mut reasons = Vec::new();
             for (address, peer_state) in
                 port.answer_during(&identity, ask_peer_states(&initial_member, &identity)).await
             {
@@ -121,7 +122,8 @@ impl Newcomer<'_> {
         if contacts.is_empty() {
             return Err("--join lists no other server: add the address of a member".to_string());
         }
-        let (started, throttle) = (Instant::now(), LogThrottle::default());
+        let started = Instant::now();
+        let throttle = LogThrottle::default();
         loop {
             let NotJoined { reasons, is_refused } = match self.join(&contacts).await {
                 Ok(settings) => return Ok(settings),
@@ -138,7 +140,8 @@ impl Newcomer<'_> {
     /// Asks the contacts, one after another, to add this server to their cluster.
     async fn join(&self, contacts: &[String]) -> Result<Settings, NotJoined> {
         // A new server has no node id yet, and gets the cluster's name from the members.
-        let (node, cluster) = (NodeId(0), String::new());
+        let node = NodeId(0);
+        let cluster = String::new();
         let place = Place { cluster_id: None, shard: self.settings.shard, joins_as: self.settings.purpose };
         let new = Identity {
             node,
@@ -147,16 +150,19 @@ impl Newcomer<'_> {
             ..self.settings.identity(self.directory, self.addresses.clone())
         };
         let mut failure = NotJoined { reasons: Vec::new(), is_refused: false };
-        let (mut left, mut known) = (VecDeque::from(contacts.to_vec()), contacts.to_vec());
+        let mut left = VecDeque::from(contacts.to_vec());
+        let mut known = contacts.to_vec();
         while let Some(contact) = left.pop_front() {
-            let (mut settings, is_given) = (self.settings.clone(), contacts.contains(&contact));
+            let mut settings = self.settings.clone();
+            let is_given = contacts.contains(&contact);
             let joined = match settings.join_lists_all || !is_given {
                 true => peer::join_advertised(&contact, new.clone()).await,
                 false => peer::join(&contact, new.clone()).await,
             };
             match joined {
                 Ok(assignment) if settings.adopt(&assignment) => {
-                    let (node, cluster) = (assignment.node.0, assignment.cluster);
+                    let node = assignment.node.0;
+                    let cluster = assignment.cluster;
                     tracing::info!(node, cluster, contact, "joined the cluster");
                     return Ok(settings);
                 }

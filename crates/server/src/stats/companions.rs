@@ -36,7 +36,8 @@ impl Companions {
 
 impl<T: Clone> Companions<T> {
     pub(crate) fn insert(&self, name: String, details: T) {
-        let (mut all, now) = (self.0.lock(), Instant::now());
+        let mut all = self.0.lock();
+        let now = Instant::now();
         if let Some(known) = all.get_mut(&name) {
             *known = (now, details);
             return;

@@ -97,7 +97,8 @@ fn bucket_of(us: u64) -> usize {
 
 /// The longest duration in a bucket, in microseconds.
 fn last_of(bucket: usize) -> u64 {
-    let (doubling, part) = (bucket / BUCKETS_PER_DOUBLING, bucket % BUCKETS_PER_DOUBLING);
+    let doubling = bucket / BUCKETS_PER_DOUBLING;
+    let part = bucket % BUCKETS_PER_DOUBLING;
     let next = ((BUCKETS_PER_DOUBLING + part + 1) << doubling).div_ceil(BUCKETS_PER_DOUBLING);
     next as u64 - 1
 }

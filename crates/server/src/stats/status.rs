@@ -28,7 +28,8 @@ pub struct IndexStatus {
 impl From<IndexSummary> for IndexStatus {
     fn from(index: IndexSummary) -> IndexStatus {
         let IndexSummary { documents, bytes, sketch_bytes, failures, is_corrupt, .. } = index;
-        let (database, name) = (index.database.number(), escape(&index.name));
+        let database = index.database.number();
+        let name = escape(&index.name);
         let backfill_percent = index.progress.map(|share| (100.0 * share) as u8);
         IndexStatus { database, name, documents, bytes, sketch_bytes, failures, backfill_percent, is_corrupt }
     }

@@ -184,7 +184,8 @@ impl Trace {
 
     /// The stages of a read that has ended `now`, after `time`.
     pub(crate) fn of_read(&self, time: Duration, now: Instant) -> Stages {
-        let (recent, start) = (self.0.lock(), now - time);
+        let recent = self.0.lock();
+        let start = now - time;
         let executions = recent.reads.iter().filter(|(from, to)| *to - *from <= time);
         let execution = executions.map(|(from, to)| *to - start.max(*from)).max().unwrap_or_default();
         let index = recent.position_at(start).commit;
@@ -314,7 +315,8 @@ mod tests {
 
     #[test]
     fn the_trace_is_bounded() {
-        let (trace, now) = (Trace::default(), Instant::now());
+        let trace = Trace::default();
+        let now = Instant::now();
         for index in 1..=2 * MARKS_MAX as u64 {
             trace.update(|position| position.last = index);
             trace.on_read(now, now + NOTICEABLE);

@@ -17,7 +17,8 @@ pub(crate) struct Transfers(Mutex<BTreeMap<u64, Weak<AtomicU64>>>);
 impl Transfers {
     /// Returns the counter of a new snapshot to this member. The transfer ends when that's dropped.
     pub(crate) fn begin(&self, server: u64) -> Arc<AtomicU64> {
-        let (mut transfers, bytes) = (self.0.lock(), Arc::default());
+        let mut transfers = self.0.lock();
+        let bytes = Arc::default();
         transfers.retain(|_, bytes| bytes.strong_count() > 0);
         transfers.insert(server, Arc::downgrade(&bytes));
         bytes

@@ -85,7 +85,9 @@ impl Worker for Applier {
     const JOBS_MAX: usize = JOBS_PER_BATCH_MAX;
 
     fn perform(&mut self, jobs: Vec<ApplyJob>) -> Result<(), StoreError> {
-        let (mut entries, mut bytes, mut own_session) = (Vec::new(), 0, None);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut own_session = None;
         for job in jobs {
             match job {
                 ApplyJob::Apply { entries: next, session } => {
@@ -139,10 +141,12 @@ impl Applier {
             let (applied, later) = left.split_at(left.partition_point(|entry| entry.index <= index));
             left = later;
             self.queued_entries.remove(entry_bytes(applied));
-            let (sessions, state_bytes) = (self.machine.sessions() as u64, self.state.disk_bytes());
+            let sessions = self.machine.sessions() as u64;
+            let state_bytes = self.state.disk_bytes();
             let expired_keys = self.machine.expired_keys();
             self.core.update_status(|status| {
-                (status.sessions, status.state_bytes) = (sessions, state_bytes);
+                status.sessions = sessions;
+                status.state_bytes = state_bytes;
                 status.expired_keys = expired_keys;
                 status.evicted_keys = *self.machine.evicted_keys();
                 status.write_steps = self.machine.steps();
@@ -151,7 +155,8 @@ impl Applier {
             let bytes = outcome_bytes(&outcomes);
             self.queued_outcomes.add(bytes);
             self.pacer.add(bytes as usize);
-            let (next_work, slow_steps) = (self.machine.next_work(), self.machine.slow_steps());
+            let next_work = self.machine.next_work();
+            let slow_steps = self.machine.slow_steps();
             self.core.blocking_submit(Event::Applied { index, outcomes, next_work, slow_steps, bytes });
         }
         Ok(())
@@ -179,7 +184,8 @@ impl Applier {
         entries: &[Entry],
         own_session: Option<SessionId>,
     ) -> Result<Vec<(WaitKey, Outcome)>, StoreError> {
-        let (first, store) = (entries[0].index, self.machine.store());
+        let first = entries[0].index;
+        let store = self.machine.store();
         // A write stall is the disk's fault, unless a long write has just filled the memtables.
         // Then the flush is part of that write, and the requests behind it keep waiting.
         match self.follows_long_write {
@@ -199,7 +205,8 @@ impl Applier {
             return;
         }
         let started = Instant::now();
-        let (prefetches, context) = (self.machine.prefetches(entries), self.machine.read_context());
+        let prefetches = self.machine.prefetches(entries);
+        let context = self.machine.read_context();
         self.prefetcher.run(|| Arc::new(self.machine.view()), self.state.disk(), None, &context, prefetches);
         self.work_since_flush += started.elapsed();
     }

@@ -78,10 +78,17 @@ impl ApplyWatch {
 
     /// Applies the batch that starts with the entry `first`, as one operation on the state disk.
     pub(super) fn run<T>(&self, first: Index, apply: impl FnOnce() -> T) -> T {
-        let (thread, cursor) = (thread::current().id(), ApplyCursor::current());
-        let (started, clock) = (Instant::now(), ThreadClock::current());
-        *self.batch.lock() =
-            Some(Batch { thread, cursor, first, started, clock, baseline: None, cost: Cost::Ordinary });
+        let thread = thread::current().id();
+        let started = Instant::now();
+        *self.batch.lock() = Some(Batch {
+            thread,
+            cursor: ApplyCursor::current(),
+            first,
+            started,
+            clock: ThreadClock::current(),
+            baseline: None,
+            cost: Cost::Ordinary,
+        });
         let outcome = self.disk.run(apply);
         let batch = self.batch.lock().take();
         if let Some(Batch { cost: Cost::High | Cost::Runaway, started, .. }) = batch {
@@ -116,7 +123,8 @@ impl ApplyWatch {
         let has_risen = std::mem::replace(&mut batch.cost, cost) < cost;
         drop(current);
         if has_risen && let Some(entry) = self.describe() {
-            let (ms, grown_mib) = (elapsed.as_millis() as u64, grown_bytes >> 20);
+            let ms = elapsed.as_millis() as u64;
+            let grown_mib = grown_bytes >> 20;
             if cost == Cost::Runaway {
                 tracing::error!(ms, grown_mib, "a runaway write is far beyond its budget in {entry}");
             } else {

@@ -32,7 +32,8 @@ pub(crate) struct Checker {
 impl Checker {
     /// Runs until the server stops, or the state turns out to be unreadable.
     pub(crate) fn run(self) -> Result<(), StoreError> {
-        let (mut scrub, mut scrubbed_bytes) = (self.state.scrub(), 0);
+        let mut scrub = self.state.scrub();
+        let mut scrubbed_bytes = 0;
         let mut deadline = Instant::now() + SCRUB_INTERVAL;
         loop {
             self.compared.release_if_idle();

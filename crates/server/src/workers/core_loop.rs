@@ -223,7 +223,8 @@ impl Core {
     fn on_members(&mut self, members: &Arc<Members>) {
         let before = self.handle.members();
         if before.split != members.split {
-            let (slots, phase) = (members.slots, members.split_phase());
+            let slots = members.slots;
+            let phase = members.split_phase();
             tracing::info!(%slots, phase, "split phase changed");
         }
         self.shard = place_of(members).shard;
@@ -254,7 +255,8 @@ impl Core {
             self.replica.step(Input::StateDisk { delay_us: self.disk_threads.state_delay.micros() });
             self.handle.publish_health(self.replica.health());
             let condition = self.replica.condition();
-            let (connected, masters) = (self.peers.connected(), self.replica.topology().masters);
+            let connected = self.peers.connected();
+            let masters = self.replica.topology().masters;
             self.handle.update_status(|status| {
                 status.connected = connected;
                 status.masters = masters;
@@ -421,7 +423,8 @@ impl Core {
         if (before.role, before.term, before.leader) != (now.role, now.term, now.leader) {
             self.peers.set_term(now.term);
             let leader = now.leader.map_or(0, |leader| leader.0);
-            let (role, last) = (now.role.name(), now.last.0);
+            let role = now.role.name();
+            let last = now.last.0;
             if now.leader.is_some() && now.leader != before.leader {
                 self.handle.metrics().leader_changes.add(1);
             }

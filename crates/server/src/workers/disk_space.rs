@@ -44,7 +44,8 @@ impl SpaceWatch {
     /// Checks the free space regularly until the core ends, and reports each change of
     /// [`DiskSpace`] to the core.
     pub(crate) fn run(mut self) {
-        let (mut space, mut next_reclaim) = (DiskSpace::Enough, Instant::now());
+        let mut space = DiskSpace::Enough;
+        let mut next_reclaim = Instant::now();
         while matches!(self.core_runs.recv_timeout(INTERVAL), Err(RecvTimeoutError::Timeout)) {
             if let Err(reason) = self.data_directory.check() {
                 return self.fatal.report(reason);
@@ -123,7 +124,9 @@ mod tests {
 
     #[test]
     fn reserved_blocks_do_not_count_as_used() {
-        let (all, used, available) = (252, 14, 78);
+        let all = 252;
+        let used = 14;
+        let available = 78;
         assert_eq!(100 - 100 * available / usable_blocks(all, all - used, available), 16);
     }
 }

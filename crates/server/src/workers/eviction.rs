@@ -31,7 +31,8 @@ pub(crate) async fn evict(mut evictor: Evictor, core: CoreHandle, state: StateHa
     loop {
         let mut sweep = Ok(Sweep::Idle);
         if core.limits().quotas.has_limit() && core.status().replica.role == Role::Leader {
-            let (context, state) = (core.read_context(), state.clone());
+            let context = core.read_context();
+            let state = state.clone();
             let swept = spawn_blocking(move || {
                 let view = state.view();
                 (context.on_view(&view).and_then(|context| evictor.sweep(&view, &context)), evictor)
@@ -99,8 +100,8 @@ impl QuotaWatch {
         self.paces.retain(|database, _| quotas.of(*database).evicts());
         let now = Instant::now();
         for (database, quota) in quotas.evicting() {
-            let (bytes, evicted_keys) =
-                (machine.database_bytes(database)?, machine.evicted_keys()[usize::from(database.number())]);
+            let bytes = machine.database_bytes(database)?;
+            let evicted_keys = machine.evicted_keys()[usize::from(database.number())];
             let first =
                 Pace { bytes, evicted_keys, debt_bytes: 0, progressed_at: now, progress_bytes: bytes };
             let pace = self.paces.entry(database).or_insert(first);
@@ -131,7 +132,8 @@ impl Pace {
             self.progress_bytes = bytes;
             self.progressed_at = now;
         }
-        let (grown, shrunk) = (bytes.saturating_sub(self.bytes), self.bytes.saturating_sub(bytes));
+        let grown = bytes.saturating_sub(self.bytes);
+        let shrunk = self.bytes.saturating_sub(bytes);
         self.debt_bytes = match bytes > quota.throttle_bytes() && now < self.progressed_at + STUCK_AFTER {
             true => (self.debt_bytes + grown).saturating_sub(shrunk / 2),
             false => 0,
@@ -147,8 +149,8 @@ mod tests {
 
     #[test]
     fn writers_wait_only_while_eviction_is_catching_up() {
-        let (quota, start) =
-            (Quota { bytes_max: 100 << 20, policy: EvictionPolicy::AllKeys }, Instant::now());
+        let quota = Quota { bytes_max: 100 << 20, policy: EvictionPolicy::AllKeys };
+        let start = Instant::now();
         let mut pace =
             Pace { bytes: 0, evicted_keys: 0, debt_bytes: 0, progressed_at: start, progress_bytes: 0 };
         let mut waits = |mib: u64, evicted_keys, seconds| {
@@ -165,7 +167,8 @@ mod tests {
 
     #[test]
     fn evicting_only_the_newest_keys_is_no_progress() {
-        let (quota, start) = (Quota { bytes_max: 8 << 20, policy: EvictionPolicy::Volatile }, Instant::now());
+        let quota = Quota { bytes_max: 8 << 20, policy: EvictionPolicy::Volatile };
+        let start = Instant::now();
         let mut pace =
             Pace { bytes: 0, evicted_keys: 0, debt_bytes: 0, progressed_at: start, progress_bytes: 0 };
         for second in 0..12 {

@@ -31,7 +31,8 @@ impl<T: Clone + Send + 'static> OnDemand<T> {
             return result.clone();
         }
         let compute = move || {
-            let (began, result) = (Instant::now(), (self.compute)().map_err(|error| error.to_string()));
+            let began = Instant::now();
+            let result = (self.compute)().map_err(|error| error.to_string());
             *last = Some((began, result.clone()));
             result
         };

@@ -49,7 +49,9 @@ impl Prefetcher {
         if !(2..=len_max).contains(&prefetches.len()) {
             return;
         }
-        let (view, disk, context) = (view(), disk.clone(), *context);
+        let view = view();
+        let disk = disk.clone();
+        let context = *context;
         let string_bytes_left = AtomicUsize::new(STRING_BYTES_MAX);
         read_in_parallel(prefetches, move |prefetch| {
             if until.is_none_or(|until| Instant::now() < until) {
@@ -102,7 +104,8 @@ mod tests {
 
     /// Returns the number of prefetched records of a batch with 256 keys.
     fn prefetched_after(slow_reads: usize, until: Option<Instant>) -> usize {
-        let (_watchdog, disk) = (Watchdog::start(), Arc::new(DiskWatch::default()));
+        let _watchdog = Watchdog::start();
+        let disk = Arc::new(DiskWatch::default());
         (0..slow_reads).for_each(|_| disk.read(|| thread::sleep(Duration::from_millis(1))));
         let store =
             Arc::new(ParallelStore { barrier: Barrier::new(PARALLEL_READS_MAX), reads: AtomicUsize::new(0) });

@@ -97,7 +97,8 @@ impl ReadScheduler {
     ) -> Scheduled {
         let mut scheduled = Scheduled { answers: Vec::with_capacity(reads.len()), ..Scheduled::default() };
         let mut unanswered_connections = HashSet::new();
-        let (mut reads, mut answered_bytes) = (reads.into_iter(), 0);
+        let mut reads = reads.into_iter();
+        let mut answered_bytes = 0;
         while let Some(batch) = reads.as_slice().chunks(LOOKUPS_PER_BATCH).next() {
             // No record is ever cached for the empty key.
             let key = |read: &Read| pontoon_kv::sole_key(&read.command).unwrap_or_default();

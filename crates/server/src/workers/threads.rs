@@ -41,7 +41,8 @@ impl Spawner {
     where
         W: Worker<Job: Send, Error: Display> + Send + 'static,
     {
-        let (fatal, (sender, jobs)) = (self.fatal.clone(), unbounded_channel());
+        let fatal = self.fatal.clone();
+        let (sender, jobs) = unbounded_channel();
         self.spawn(name, move || perform_all(worker, jobs, &fatal))?;
         Ok(sender)
     }

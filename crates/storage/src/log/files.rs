@@ -46,7 +46,8 @@ impl PreallocatedFiles {
     }
 
     fn preallocate(&self) {
-        let (path, bytes) = (self.directory.join(SPARE), self.file_bytes);
+        let path = self.directory.join(SPARE);
+        let bytes = self.file_bytes;
         let preallocation = thread::Builder::new().name("log-spare".into()).spawn(move || {
             // After a failure, an incomplete file would only take space that the log may need.
             write_zeros(&path, bytes).inspect_err(|_| drop(fs::remove_file(&path)))

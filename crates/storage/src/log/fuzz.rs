@@ -113,7 +113,8 @@ fn sealed(data: &[u8]) -> Vec<u8> {
     let mut start = HEADER_BYTES;
     while let Some(batch) = file.get(start..).and_then(parts_at) {
         let end = start + batch.length;
-        let (entries, items) = (start + BATCH_HEADER_BYTES, end - batch.items.len());
+        let entries = start + BATCH_HEADER_BYTES;
+        let items = end - batch.items.len();
         seal(&mut file[entries..items], 0);
         seal(&mut file[items..end], FILE_NUMBER);
         start = end;

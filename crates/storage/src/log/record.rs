@@ -136,7 +136,8 @@ impl Mark {
         let (first, rewritten) = numbers.split_at_checked(16)?;
         let (first_append, first_rewrite) = two_numbers(first)?;
         let position = |bytes| two_numbers(bytes).map(|(file, offset)| FilePosition { file, offset });
-        let (durable, rewritten) = (position(durable)?, position(rewritten)?);
+        let durable = position(durable)?;
+        let rewritten = position(rewritten)?;
         Some(Mark { durable, first_append, first_rewrite, rewritten })
     }
 }

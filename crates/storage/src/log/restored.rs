@@ -107,7 +107,9 @@ impl Log {
         let Group { hard_state, mut trimmed, last } =
             self.writer().groups.get(&group).copied().unwrap_or_default();
         let corrupt = |reason: String| ReadError { group, reason };
-        let (mut entries, mut bytes, mut term) = (VecDeque::new(), 0, trimmed.1);
+        let mut entries = VecDeque::new();
+        let mut bytes = 0;
+        let mut term = trimmed.1;
         let mut next = after(trimmed.0);
         while next <= last {
             let more = self.read(group, next, after(last), READ_BYTES)?;
@@ -125,12 +127,14 @@ impl Log {
                         entry.index, entry.term
                     )));
                 }
-                (term, bytes) = (entry.term, bytes + entry.data.len() as u64);
+                term = entry.term;
+                bytes += entry.data.len() as u64;
                 entries.push_back(entry);
             }
             while let Some(first) = entries.pop_front_if(|first| bytes > bytes_max && first.index <= applied)
             {
-                (trimmed, bytes) = ((first.index, first.term), bytes - first.data.len() as u64);
+                trimmed = (first.index, first.term);
+                bytes -= first.data.len() as u64;
             }
         }
         if hard_state.commit > last {

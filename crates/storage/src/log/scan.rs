@@ -34,14 +34,16 @@ use crate::{disk, log::OpenError};
 /// Checks all files of the log in `directory`, then truncates torn tails and removes purged files.
 /// If a check fails, nothing on disk is changed. Returns the newest mark.
 pub(super) fn check_and_truncate(directory: &Path, secret: LogSecret) -> Result<Mark, OpenError> {
-    let (append, rewrite) = (files_of(directory, Queue::Append)?, files_of(directory, Queue::Rewrite)?);
+    let append = files_of(directory, Queue::Append)?;
+    let rewrite = files_of(directory, Queue::Rewrite)?;
     // The name of an append file is durable before the first rewrite file exists, so the append
     // files have been lost.
     if append.is_empty() && !rewrite.is_empty() {
         return Err(OpenError::Missing { path: directory.join("*.raftlog") });
     }
     let mark = newest_mark(&append, secret)?;
-    let (mut torn, mut leftovers) = (Vec::new(), Vec::new());
+    let mut torn = Vec::new();
+    let mut leftovers = Vec::new();
     for (queue, files, first, durable) in [
         (Queue::Append, append, mark.first_append, mark.durable),
         (Queue::Rewrite, rewrite, mark.first_rewrite, mark.rewritten),
@@ -317,7 +319,8 @@ pub(super) fn parts_at(bytes: &[u8]) -> Option<Batch<'_>> {
     if bytes.len() < BATCH_HEADER_BYTES {
         return None;
     }
-    let (length, compression) = (usize::try_from(u64_be(bytes) >> 8).ok()?, bytes[COMPRESSION_AT]);
+    let length = usize::try_from(u64_be(bytes) >> 8).ok()?;
+    let compression = bytes[COMPRESSION_AT];
     let footer = usize::try_from(u64_be(&bytes[8..])).ok()?;
     let fits = BATCH_HEADER_BYTES <= footer && footer < length && length <= bytes.len() && compression <= 1;
     fits.then(|| Batch { length, entries: &bytes[BATCH_HEADER_BYTES..footer], items: &bytes[footer..length] })
@@ -366,7 +369,8 @@ fn checksum_holds(bytes: &[u8], signature: u32) -> bool {
 fn mark_of(bytes: &[u8], secret: LogSecret) -> Option<Mark> {
     let mut items = parts_at(bytes)?.items;
     let _count = varint(&mut items)?;
-    let (kv, put) = (3, 1);
+    let kv = 3;
+    let put = 1;
     let head = [MARK_GROUP.0 as u8, kv, put, MARK_KEY.len() as u8];
     let value = items.strip_prefix(&head)?.strip_prefix(MARK_KEY)?.strip_prefix(&[Mark::BYTES as u8])?;
     Mark::from_bytes(value.get(..Mark::BYTES)?, secret)

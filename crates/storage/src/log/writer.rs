@@ -129,7 +129,8 @@ impl Group {
     /// only after writing them.
     fn check_entries(&self, group: GroupId, entries: &[Entry]) {
         let first = entries[0].index;
-        let (trimmed, last) = (self.trimmed.0, self.last);
+        let trimmed = self.trimmed.0;
+        let last = self.last;
         assert!(first > trimmed, "group {group}: entry {first} is in the trimmed part, up to {trimmed}");
         assert!(first.0 <= last.0 + 1, "group {group}: entry {first} leaves a gap after {last}");
         let consecutive = entries.iter().zip(first.0..).all(|(entry, index)| entry.index.0 == index);

@@ -156,7 +156,8 @@ impl TableWriter {
     pub(super) fn finish(self, blobs: &Blobs) -> lsm_tree::Result<Table> {
         let (_, checksum) = self.writer.finish()?.expect("a table begins with its first blob");
         let config = blobs.tree.tree_config();
-        let (cache, files) = (config.cache.clone(), config.descriptor_table.clone());
+        let cache = config.cache.clone();
+        let files = config.descriptor_table.clone();
         Table::recover(self.path, checksum, 0, blobs.tree.id(), cache, files, false, false)
     }
 }

@@ -57,7 +57,9 @@ impl Gaps {
             let (start, next_gap) = self.0.lock().part_from(from);
             next = next_gap.filter(|gap| **gap < *to);
             let end = next.as_deref().unwrap_or(to);
-            let (mut last_key, mut since, mut go_on) = (None, Instant::now(), true);
+            let mut last_key = None;
+            let mut since = Instant::now();
+            let mut go_on = true;
             scan(&start, end, &mut |key, record| {
                 self.on_crossed(since, &start, last_key.as_ref(), &key);
                 last_key = Some(key.clone());
@@ -111,7 +113,8 @@ mod tests {
 
     /// Returns up to `count` keys of a range, and the number of removed keys that the scan crossed.
     fn scan(gaps: &Gaps, from: u8, to: u8, count: usize) -> (Vec<u8>, usize) {
-        let (mut found, crossed) = (Vec::new(), Cell::new(0));
+        let mut found = Vec::new();
+        let crossed = Cell::new(0);
         let scan = |from: &[u8], to: &[u8], visit: Visit<'_>| {
             for key in (0..40).filter(|key| (from..to).contains(&&[*key][..])) {
                 if REMOVED.contains(&key) {
@@ -133,7 +136,8 @@ mod tests {
 
     #[test]
     fn scans_find_all_records_and_cross_each_gap_once() {
-        let (gaps, mut crossed) = (Gaps::default(), 0);
+        let gaps = Gaps::default();
+        let mut crossed = 0;
         for from in (0..35).rev() {
             for (to, count) in (0..35).flat_map(|to| [(to, 1), (to, 2), (to, 9)]) {
                 let expected = LIVE.into_iter().filter(|key| (from..to).contains(key)).take(count);

@@ -101,7 +101,8 @@ impl Memtables {
     ) -> bool {
         let active = &mut self.active;
         records.put(index, batch, |key, len, replaced| {
-            let (entry_bytes, record_bytes) = ((ENTRY_BYTES + key.len()) as u64, len.unwrap_or(0) as u64);
+            let entry_bytes = (ENTRY_BYTES + key.len()) as u64;
+            let record_bytes = len.unwrap_or(0) as u64;
             active.shrinkage += shrinkage(key, len, replaced.as_ref());
             active.bytes += record_bytes;
             active.tombstones += u64::from(len.is_none());

@@ -171,7 +171,8 @@ impl Records {
     /// Inserts a record that was read from the tree. `flushed` was the last batch in the tree
     /// before the read.
     pub(super) fn insert_clean(&self, key: &[u8], record: Option<Record>, flushed: Index) {
-        let (hash, holds) = (self.hash(key), self.holds.read());
+        let hash = self.hash(key);
+        let holds = self.holds.read();
         let mut shard = self.shard(hash).write();
         // A newer record may have been written, flushed and evicted since the read.
         if self.flushed() != flushed {
@@ -193,7 +194,8 @@ impl Records {
 
     /// Evicts a record, unless it's unflushed.
     pub(super) fn evict(&self, key: &[u8]) {
-        let (hash, holds) = (self.hash(key), self.holds.read());
+        let hash = self.hash(key);
+        let holds = self.holds.read();
         let mut shard = self.shard(hash).write();
         if shard.find(hash, key).is_some_and(|entry| entry.written <= self.flushed()) {
             shard.remove(hash, key, &holds);
@@ -230,7 +232,8 @@ impl Records {
     ///
     /// Keeping even some of the records cached would pin most of the allocator's pages.
     pub(super) fn evict_last_flush(&self, keys: &[Slice]) {
-        let (holds, flushed) = (self.holds.read(), self.flushed());
+        let holds = self.holds.read();
+        let flushed = self.flushed();
         holds.iter().filter(|hold| hold.last == flushed).for_each(|hold| hold.end());
         for key in keys {
             let hash = self.hash(key);

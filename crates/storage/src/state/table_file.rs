@@ -58,7 +58,9 @@ fn read_contents(file: &File) -> io::Result<Vec<u8>> {
     let mut trailer = [0; TRAILER_BYTES];
     file.read_exact_at(&mut trailer, end)?;
     let (start, mut fields) = trailer.split_at(TRAILER_START.len());
-    let (checksum, offset, length) = (fields.get_u128_le(), fields.get_u64_le(), fields.get_u64_le());
+    let checksum = fields.get_u128_le();
+    let offset = fields.get_u64_le();
+    let length = fields.get_u64_le();
     require(start == TRAILER_START && offset.checked_add(length) == Some(end), "its trailer is invalid")?;
     let mut contents = vec![0; length as usize];
     file.read_exact_at(&mut contents, offset)?;

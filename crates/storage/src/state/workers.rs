@@ -127,7 +127,8 @@ fn remove_garbage(generation: &Generation) -> lsm_tree::Result<()> {
             return Ok(());
         }
         generation.flush_for_blobs(is_disk_full);
-        let (started, durable) = (Instant::now(), generation.durable());
+        let started = Instant::now();
+        let durable = generation.durable();
         if is_disk_full || started >= next_blob_look && cleaned != Some(durable) {
             let found = generation.find_blob_garbage(is_disk_full)?;
             next_blob_look = next_look(started);

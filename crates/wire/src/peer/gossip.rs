@@ -52,8 +52,9 @@ pub(super) fn decode(mut body: Bytes) -> Option<Gossip> {
         1 => body.try_get_u64_le().ok().map(Some),
         _ => None,
     };
-    let (cluster, leader, cut) =
-        (optional()?.map(ClusterId), optional()?.map(NodeId), optional()?.map(Index));
+    let cluster = optional()?.map(ClusterId);
+    let leader = optional()?.map(NodeId);
+    let cut = optional()?.map(Index);
     let readiness = match body.try_get_u8().ok()? {
         0 => Readiness::None,
         1 => Readiness::Connected,
@@ -61,7 +62,8 @@ pub(super) fn decode(mut body: Bytes) -> Option<Gossip> {
         _ => return None,
     };
     let metadata = decode_metadata(&mut body)?;
-    let (shard, mut others) = (decode_shard(&mut body)?, Vec::new());
+    let shard = decode_shard(&mut body)?;
+    let mut others = Vec::new();
     while !body.is_empty() {
         others.push(decode_shard(&mut body)?);
     }

@@ -135,7 +135,9 @@ fn entries(reader: &mut Reader) -> Result<Vec<Entry>, FrameError> {
 }
 
 fn snapshot(reader: &mut Reader) -> Result<SnapshotMeta, FrameError> {
-    let (index, term, clock) = (Index(reader.u64()?), Term(reader.u64()?), ClusterTime(reader.u64()?));
+    let index = Index(reader.u64()?);
+    let term = Term(reader.u64()?);
+    let clock = ClusterTime(reader.u64()?);
     let auto_leave = match reader.u8()? {
         0 => false,
         1 => true,

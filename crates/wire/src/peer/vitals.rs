@@ -47,14 +47,18 @@ pub(super) fn encode(vitals: &Vitals, out: &mut BytesMut) {
 
 pub(super) fn decode(reader: &mut Reader) -> Result<Vitals, FrameError> {
     let [is_log_stalled, is_state_stalled, is_loaded, has_resigned, is_in_long_write] = flags(reader)?;
-    let (last, stored, applied) = (Index(reader.u64()?), Index(reader.u64()?), Index(reader.u64()?));
+    let last = Index(reader.u64()?);
+    let stored = Index(reader.u64()?);
+    let applied = Index(reader.u64()?);
     let log = DiskVitals { is_stalled: is_log_stalled, latency: latency(reader)? };
     let state = DiskVitals { is_stalled: is_state_stalled, latency: latency(reader)? };
     let count = reader.count(LINK_BYTES)?;
     let mut links = Vec::with_capacity(count);
     for _ in 0..count {
         let [is_heard, works_inbound, works_outbound, is_receiving, is_late] = flags(reader)?;
-        let (peer, round_trip_us, latency) = (NodeId(reader.u64()?), reader.u64()?, latency(reader)?);
+        let peer = NodeId(reader.u64()?);
+        let round_trip_us = reader.u64()?;
+        let latency = latency(reader)?;
         links.push(LinkVitals {
             peer,
             is_heard,

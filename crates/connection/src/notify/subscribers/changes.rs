@@ -172,7 +172,8 @@ impl Subscription {
 
     /// The cut of the oldest change, up to which the client may have its messages.
     pub(super) fn next_cut(&self) -> Option<Cut> {
-        let (own, earliest) = (self.pending.changes.front()?.cut, self.pending.earliest);
+        let own = self.pending.changes.front()?.cut;
+        let earliest = self.pending.earliest;
         Some(Cut {
             deliveries: own.deliveries.max(earliest.deliveries),
             position: own.position.max(earliest.position),

@@ -46,7 +46,8 @@ impl Feed {
     /// Opens a feed that resumes after a position, or starts now if `after` is `None`. Returns
     /// `None` if the backlog doesn't cover that position.
     pub fn open(subscribers: Arc<Subscribers>, after: Option<Position>) -> Option<Feed> {
-        let (backlog, mailbox) = (subscribers.backlog.lock(), Arc::<Mailbox>::default());
+        let backlog = subscribers.backlog.lock();
+        let mailbox = Arc::<Mailbox>::default();
         if let Some(position) = after {
             for delivery in
                 backlog.after(position, false)?.filter(|missed| missed.message.audience == Audience::Channel)
@@ -89,8 +90,8 @@ impl Subscribers {
     pub fn deliver_foreign(&self, channel: &[u8], text: &[u8]) {
         let [channel, text] = [channel, text].map(Bytes::copy_from_slice);
         let message = Message { index: Index(0), audience: Audience::Channel, channel, text };
-        let (mailboxes, delivery) =
-            (self.mailboxes.read(), Delivery::new(&message, Position::default(), &self.ledger));
+        let mailboxes = self.mailboxes.read();
+        let delivery = Delivery::new(&message, Position::default(), &self.ledger);
         distribute(&mailboxes, &delivery, |mailbox| mailbox.is_for_all_shards);
         self.limit_memory(&mailboxes);
     }
@@ -190,8 +191,8 @@ mod tests {
     }
 
     fn publish(subscribers: &Subscribers, index: u64, audience: Audience, channel: &'static str) {
-        let (index, text) = (Index(index), Bytes::new());
-        subscribers.deliver(vec![Message { index, audience, channel: channel.into(), text }]);
+        let index = Index(index);
+        subscribers.deliver(vec![Message { index, audience, channel: channel.into(), text: Bytes::new() }]);
         subscribers.on_applied(index);
     }
 

@@ -179,7 +179,8 @@ impl MailboxState {
             return Err(failure);
         }
         self.waker.get_or_insert_with(|| waker.clone());
-        let (mut taken, mut bytes) = (Vec::<Arc<Delivery>>::new(), 0);
+        let mut taken = Vec::<Arc<Delivery>>::new();
+        let mut bytes = 0;
         while self.taken < taken_max
             && let Some(next) = self.deliveries.pop_front_if(|next| {
                 bytes < bytes_max

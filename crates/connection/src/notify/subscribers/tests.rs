@@ -46,7 +46,8 @@ fn a_typical_pattern_misses_nothing_when_others_hit_the_limit() {
 }
 
 fn publish(subscribers: &Subscribers, channel: &str, bytes: usize) {
-    let (channel, text) = (channel.to_owned().into(), vec![0; bytes].into());
+    let channel = channel.to_owned().into();
+    let text = vec![0; bytes].into();
     subscribers.deliver(vec![Message { index: Index(1), audience: Audience::Channel, channel, text }]);
 }
 
@@ -70,7 +71,8 @@ fn a_subscriber_can_resume_after_any_batch() {
     subscribers.on_applied(Index(0));
     (0..100).for_each(|number| publish(&subscribers, "news", 5000 + number));
     let names = [(Topic::Channel, "news".into()), (Topic::Pattern, "n*".into())];
-    let (mut position, mut received) = (Position::start_of(Index(1)), Vec::new());
+    let mut position = Position::start_of(Index(1));
+    let mut received = Vec::new();
     for _ in 0..100 {
         let mut subscription = Subscription::new(subscribers.clone());
         assert!(subscription.renew(&names, position));

@@ -31,14 +31,16 @@ enum Operator {
 /// `BITOP operator destination key...`
 pub(super) fn bitop(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
-    let (destination, sources) = (&args[1], &args[2..]);
+    let destination = &args[1];
+    let sources = &args[2..];
     let operator = Operator::parse(&args[0], sources.len())?;
     let mut values = Vec::with_capacity(sources.len());
     for key in sources {
         values.push(call.string(key)?.unwrap_or(Stored::Inline(Bytes::new())));
     }
     let lens = values.iter().map(Stored::len);
-    let (len, all) = (lens.clone().max().unwrap_or(0), lens.sum::<u64>());
+    let len = lens.clone().max().unwrap_or(0);
+    let all = lens.sum::<u64>();
     let opened = call.open(destination)?;
     if len == 0 {
         call.remove(opened)?;
@@ -79,7 +81,8 @@ impl Operator {
     fn apply_sparsely(self, call: &mut Call, sources: &[Stored], len: u64) -> Result<Bitmap, Failure> {
         const BLOCK: u64 = Bitmap::BLOCK_BYTES as u64;
         // For the number of each block: the sources that have it, and their bytes.
-        let (mut blocks, mut bytes) = (BTreeMap::<u64, Vec<(usize, Bytes)>>::new(), 0);
+        let mut blocks = BTreeMap::<u64, Vec<(usize, Bytes)>>::new();
+        let mut bytes = 0;
         if self == Operator::Not {
             call.check_memory(len as usize)?;
             call.spend(len / BLOCK)?;
@@ -144,7 +147,8 @@ impl Operator {
                 Operator::Diff1 | Operator::AndOr => combine(&mut others, &text, |one, other| one | other),
                 Operator::One => {
                     for ((any, several), byte) in result.iter_mut().zip(&mut others).zip(&text[..]) {
-                        (*any, *several) = (*any | byte, *several | *any & byte);
+                        *several |= *any & byte;
+                        *any |= byte;
                     }
                 }
                 Operator::Not => unreachable!("there is a single source"),

@@ -157,14 +157,18 @@ fn put_database(call: &mut Call, out: &mut Output, database: Database) -> Result
 type Batch = (Vec<(Bytes, Head)>, Option<ScanPosition>);
 
 fn next_batch(call: &mut Call, database: Database, from: ScanPosition) -> Result<Batch, Failure> {
-    let (mut keys, mut bytes, mut last, mut next) = (Vec::new(), 0, from, None);
+    let mut keys = Vec::new();
+    let mut bytes = 0;
+    let mut last = from;
+    let mut next = None;
     call.scan(database, from, &mut |position, key, head| {
         // Keys that share a position are in the same batch.
         if position != last && (keys.len() >= BATCH_KEYS_MAX || bytes >= BATCH_KEY_BYTES_MAX) {
             next = Some(position);
             return false;
         }
-        (bytes, last) = (bytes + key.len(), position);
+        bytes += key.len();
+        last = position;
         keys.push((key, head));
         true
     })?;

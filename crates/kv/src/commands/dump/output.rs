@@ -181,7 +181,8 @@ impl<'a> Output<'a> {
         collection: &Collection,
     ) -> Result<(), Failure> {
         let document = call.open_document(collection)?;
-        let (all, mut len) = (Selection::Range(0..usize::MAX), 0);
+        let all = Selection::Range(0..usize::MAX);
+        let mut len = 0;
         document.visit_text(call, &all, Detail::Values, &mut |call, piece, _| {
             len += piece.len();
             Ok(call.check_reply_room(len)?)
@@ -204,7 +205,8 @@ impl<'a> Output<'a> {
         key: Option<&[u8]>,
         collection: &Collection,
     ) -> Result<(), Failure> {
-        let (hash, clock) = (Hash::open(collection)?, call.clock());
+        let hash = Hash::open(collection)?;
+        let clock = call.clock();
         let earliest = collection.field_expiries().map(|expiries| clock.unix_ms(expiries.first));
         let (type_of_value, expiry_ms_max) = match self.target() {
             _ if earliest.is_none() => (HASH, 0),

@@ -30,7 +30,8 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
     }
 
     pub(super) fn restore(mut self) -> Result<Restored, Failure> {
-        let (value_type, version) = (self.byte()?, self.version);
+        let value_type = self.byte()?;
+        let version = self.version;
         if self.call.level() < FeatureLevel::V0_2 {
             // At level 1, only type 22 depends on the version.
             return self.read(value_type, if value_type == 22 { version } else { Version::REDIS_8_8 });
@@ -46,9 +47,13 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
     }
 
     fn read(mut self, value_type: u8, version: Version) -> Result<Restored, Failure> {
-        let (mut whole, mut sorted_set, clock) = (None, None::<Vec<_>>, self.call.clock());
-        let (mut list, mut set) = (None::<ListBuilder>, None::<TableBuilder>);
-        let (mut hash, mut stream) = (None::<HashBuilder>, None::<StreamRestorer>);
+        let mut whole = None;
+        let mut sorted_set = None::<Vec<_>>;
+        let clock = self.call.clock();
+        let mut list = None::<ListBuilder>;
+        let mut set = None::<TableBuilder>;
+        let mut hash = None::<HashBuilder>;
+        let mut stream = None::<StreamRestorer>;
         rdb::read_value(&mut self, value_type, version, &mut |payload, part| {
             let call = &mut *payload.call;
             match part {

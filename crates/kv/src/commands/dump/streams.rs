@@ -45,7 +45,8 @@ impl StreamRestorer {
         match part {
             StreamPart::Entry { id, fields } => self.builder.add_entry(call, StreamId(id), &fields)?,
             StreamPart::History { len, last_id, max_deleted_id, entries_added } => {
-                let (last_id, max_deleted_id) = (StreamId(last_id), StreamId(max_deleted_id));
+                let last_id = StreamId(last_id);
+                let max_deleted_id = StreamId(max_deleted_id);
                 self.builder.end_entries(call, History { last_id, entries_added, max_deleted_id })?;
                 ensure(len == self.builder.stream().len() && entries_added >= len)?;
             }
@@ -57,7 +58,8 @@ impl StreamRestorer {
             }
             StreamPart::Consumer { name, seen_ms, active_ms, .. } => {
                 call.hold(HELD_BYTES)?;
-                let (group, seen_ms) = (self.group.ok_or(BAD_FORMAT)?, past_time(call, seen_ms));
+                let group = self.group.ok_or(BAD_FORMAT)?;
+                let seen_ms = past_time(call, seen_ms);
                 let active_ms = active_time(call, active_ms);
                 let number = self.builder.add_consumer(call, &group, name.clone(), seen_ms, active_ms)?;
                 self.consumers.push((name, number));
@@ -120,7 +122,8 @@ impl StreamAppender {
         match part {
             StreamPart::Entry { id, fields } => self.stream.add(call, StreamId(id), &fields),
             StreamPart::History { last_id, max_deleted_id, entries_added, .. } => {
-                let (last_id, max_deleted_id) = (StreamId(last_id), StreamId(max_deleted_id));
+                let last_id = StreamId(last_id);
+                let max_deleted_id = StreamId(max_deleted_id);
                 self.stream.history = History { last_id, entries_added, max_deleted_id };
                 ensure(entries_added >= self.stream.len())
             }
@@ -132,7 +135,8 @@ impl StreamAppender {
             StreamPart::Consumer { group, name, seen_ms, active_ms } => {
                 let group = self.group(call, group)?;
                 ensure(self.stream.consumer(call, &group, &name)?.is_none())?;
-                let (seen_ms, active_ms) = (past_time(call, seen_ms), active_time(call, active_ms));
+                let seen_ms = past_time(call, seen_ms);
+                let active_ms = active_time(call, active_ms);
                 self.stream.create_consumer(call, &group, &name, seen_ms, active_ms).map(drop)
             }
             StreamPart::Pending { group, consumer, id, delivered_ms, deliveries } => {
@@ -148,7 +152,8 @@ impl StreamAppender {
                 }
             }
             StreamPart::Remembered { producer, name, id } => {
-                let (settings, id) = (self.stream.idempotence(call)?, StreamId(id));
+                let settings = self.stream.idempotence(call)?;
+                let id = StreamId(id);
                 let added_ms = past_time(call, id.ms());
                 self.stream.remember(call, &settings, &IdempotentId { producer, name }, id, added_ms)
             }
@@ -161,7 +166,8 @@ impl StreamAppender {
             return Ok(*group);
         }
         let group = self.stream.group(call, &name)?.ok_or(BAD_FORMAT)?;
-        (self.group, self.consumers) = (Some((name, group)), BTreeMap::new());
+        self.group = Some((name, group));
+        self.consumers = BTreeMap::new();
         Ok(group)
     }
 

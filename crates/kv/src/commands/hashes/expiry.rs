@@ -63,7 +63,8 @@ fn expire(call: &mut Call, unit: &str) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
     let expiry = parse_expiry(call, unit, &call.args()[1])?;
     let (condition, fields) = parse_expire(call.options(2))?;
-    let (mut replies, mut event) = (Vec::with_capacity(fields.len()), None);
+    let mut replies = Vec::with_capacity(fields.len());
+    let mut event = None;
     for field in fields {
         let holds = |old: Option<ClusterTime>| match condition.as_deref() {
             Some("nx") => old.is_none(),
@@ -87,7 +88,9 @@ fn expire(call: &mut Call, unit: &str) -> Result<Reply, Failure> {
 
 /// Parses the condition and the fields of `HEXPIRE`, in any order.
 fn parse_expire(mut options: Options<'_>) -> Result<(Option<Word>, &[Bytes]), CommandError> {
-    let (mut condition, mut has_several, mut fields) = (None, false, None);
+    let mut condition = None;
+    let mut has_several = false;
+    let mut fields = None;
     while let Ok(text) = options.value() {
         let option = Word::new(text);
         match &*option {
@@ -117,7 +120,8 @@ fn parse_expire(mut options: Options<'_>) -> Result<(Option<Word>, &[Bytes]), Co
 /// Replies with a time for each field. `compute` derives it from the field's expiry in Unix time
 /// and its time to live, both in milliseconds.
 fn times(call: &mut Call, compute: fn(u64, u64) -> u64) -> Result<Reply, Failure> {
-    let (hash, mut replies) = (load(call)?, Vec::new());
+    let hash = load(call)?;
+    let mut replies = Vec::new();
     for field in counted_fields(call)? {
         replies.push(match hash.find(call, field)?.map(|entry| entry.expiry) {
             None => NO_FIELD,
@@ -133,7 +137,8 @@ fn times(call: &mut Call, compute: fn(u64, u64) -> u64) -> Result<Reply, Failure
 /// `HPERSIST key FIELDS count field...`
 fn hpersist(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
-    let (mut replies, mut event) = (Vec::new(), None);
+    let mut replies = Vec::new();
+    let mut event = None;
     for field in counted_fields(call)? {
         replies.push(match hash.find(call, field)? {
             None => NO_FIELD,
@@ -152,7 +157,8 @@ fn hpersist(call: &mut Call) -> Result<Reply, Failure> {
 fn hgetex(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut hash) = open(call)?;
     let Request { expiry, fields, .. } = Request::parse(call, false)?;
-    let (mut values, mut event) = (Vec::with_capacity(fields.len()), None);
+    let mut values = Vec::with_capacity(fields.len());
+    let mut event = None;
     for field in fields {
         let Some(entry) = hash.find(call, field)? else {
             values.push(Reply::Nil);
@@ -176,7 +182,8 @@ fn hgetex(call: &mut Call) -> Result<Reply, Failure> {
 /// FIELDS count {field value}...`
 fn hsetex(call: &mut Call) -> Result<Reply, Failure> {
     let Request { expiry, key_exists, fields_exist, fields } = Request::parse(call, true)?;
-    let ((opened, mut hash), pairs) = (open(call)?, fields.as_chunks().0);
+    let (opened, mut hash) = open(call)?;
+    let pairs = fields.as_chunks().0;
     if key_exists.is_some_and(|exists| exists != opened.exists()) {
         return Ok(Reply::Integer(0));
     }
@@ -255,7 +262,8 @@ enum Expiry {
 impl<'a> Request<'a> {
     /// Parses the options and the fields, in any order. `sets` is true for `HSETEX`.
     fn parse(call: &Call<'a, '_>, sets: bool) -> Result<Request<'a>, CommandError> {
-        let (mut request, mut options) = (Request::default(), call.options(1));
+        let mut request = Request::default();
+        let mut options = call.options(1);
         let (own, own_expiry) = if sets { ("keepttl", Expiry::Kept) } else { ("persist", Expiry::Removed) };
         while let Ok(text) = options.value() {
             let option = Word::new(text);

@@ -84,7 +84,8 @@ fn rewrite_member(
     let start = at.unwrap_or(document.len());
     let selection = Selection::Range(start..start + usize::from(at.is_some()));
     let (text, origin) = read(meter, document, &selection, detail)?;
-    let (old, mut new) = (Node::new(&text).children().next(), [change.name(), b":"].concat());
+    let old = Node::new(&text).children().next();
+    let mut new = [change.name(), b":"].concat();
     put_merged(meter, &mut new, old.unwrap_or(Node::new(b"null")), change)?;
     meter.call.store_json(new.len(), origin, |call, layout| {
         document.splice(call, start, old.map(|old| old.entry).as_slice(), &[&new], layout)

@@ -143,7 +143,8 @@ pub(super) fn arrindex(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 pub(super) fn memory(call: &mut Call) -> Result<Reply, Failure> {
-    let (no_key, legacy_no_key) = (Ok(Reply::Array(Vec::new())), Ok(Reply::Integer(0)));
+    let no_key = Ok(Reply::Array(Vec::new()));
+    let legacy_no_key = Ok(Reply::Integer(0));
     let rules = Rules { no_key, legacy_no_key, need: ALL_CHILDREN, ..USUAL };
     describe(call, &call.args()[1..], rules, &|_, node| Ok(Reply::length(node.text().len() as u64)))
 }
@@ -188,7 +189,9 @@ fn string(meter: &mut Meter, quoted: &[u8]) -> Result<Reply, Failure> {
 
 /// `JSON.GET key [INDENT text] [NEWLINE text] [SPACE text] [path ...]`
 pub(super) fn get(call: &mut Call) -> Result<Reply, Failure> {
-    let (mut layout, mut paths, mut words) = (Layout::default(), Vec::new(), call.args()[1..].iter());
+    let mut layout = Layout::default();
+    let mut paths = Vec::new();
+    let mut words = call.args()[1..].iter();
     while let Some(word) = words.next() {
         let mut value = || words.next().ok_or_else(|| call.spec().arity_error());
         match &*Word::new(word) {
@@ -222,7 +225,8 @@ pub(super) fn get(call: &mut Call) -> Result<Reply, Failure> {
 pub(super) fn mget(call: &mut Call) -> Result<Reply, Failure> {
     let (path, keys) = call.args().split_last().expect("the arity is checked");
     let meter = &mut Meter::new(call);
-    let (path, mut replies) = (meter.path(Some(path))?, Vec::new());
+    let path = meter.path(Some(path))?;
+    let mut replies = Vec::new();
     for key in keys {
         let text = match meter.call.load(key)?.map(|head| head.value) {
             Some(Value::Collection(collection)) if collection.kind == Kind::Json => {
@@ -243,7 +247,8 @@ fn text_at(meter: &mut Meter, document: Document, path: &Path) -> Result<Option<
     if path.is_legacy && path.steps.len() == excerpt.root().depth {
         return Ok(Some(excerpt.text));
     }
-    let (matches, mut out) = (excerpt.search(meter, &path.steps)?, Vec::new());
+    let matches = excerpt.search(meter, &path.steps)?;
+    let mut out = Vec::new();
     if path.is_legacy {
         return matches.first().map(|first| meter.extend(&mut out, first.text()).map(|()| out)).transpose();
     }
@@ -259,7 +264,8 @@ fn text_at(meter: &mut Meter, document: Document, path: &Path) -> Result<Option<
 /// Returns an object with a member for each path. One path with `$` makes all values arrays.
 fn texts_by_path(meter: &mut Meter, document: &Document, paths: &[&Bytes]) -> Result<Vec<u8>, Failure> {
     let is_legacy = paths.iter().all(|path| Path::is_legacy(path));
-    let (mut out, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut out = Vec::new();
+    let mut seen = BTreeSet::new();
     for name in paths.iter().filter(|path| seen.insert(**path)) {
         let path = Path { is_legacy, ..meter.path(Some(name))? };
         let text = text_at(meter, document.clone(), &path)?.ok_or(NO_PATH)?;

@@ -25,7 +25,9 @@ pub(super) fn rewrite(
     meter.hold(matches.len() * LOOKUP_BYTES)?;
     let mut order: Vec<_> = matches.iter().enumerate().collect();
     order.sort_by_key(|(_, node)| Reverse(node.start()));
-    let (mut head, mut tail, mut is_changed) = (text, Tail::default(), false);
+    let mut head = text;
+    let mut tail = Tail::default();
+    let mut is_changed = false;
     for (number, node) in order {
         let is_intact = node.end() <= head.len();
         tail.prepend(meter, &head[node.start()..])?;
@@ -75,7 +77,8 @@ pub(super) fn outermost(mut matches: Vec<Node>) -> Vec<Node> {
 
 /// Returns the text without some [`outermost`] matches.
 pub(super) fn remove(text: &[u8], matches: &[Node]) -> Vec<u8> {
-    let (mut out, mut done) = (Vec::new(), 0);
+    let mut out = Vec::new();
+    let mut done = 0;
     for node in matches {
         out.extend_from_slice(text.get(done..node.offset).unwrap_or_default());
         let is_first = out.pop_if(|last| *last == b',').is_none();

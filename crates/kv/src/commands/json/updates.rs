@@ -191,7 +191,8 @@ fn insert(
 ) -> Result<Reply, Failure> {
     let meter = &mut Meter::new(call);
     let new = enclose(b'[', values.iter().map(|value| meter.value(value)).collect::<Result<Vec<_>, _>>()?);
-    let (levels, window) = (depth(&new), |len| place(len).map_or(0..0, |at| at..at));
+    let levels = depth(&new);
+    let window = |len| place(len).map_or(0..0, |at| at..at);
     let results = update(call, call.args().get(1), Type::Array, Need::Children(&window), &|_, old| {
         check_depth(old, levels)?;
         let len = old.len();
@@ -225,11 +226,13 @@ pub(super) fn arrpop(call: &mut Call) -> Result<Reply, Failure> {
 pub(super) fn arrtrim(call: &mut Call) -> Result<Reply, Failure> {
     let (first, last) = (integer(&call.args()[2])?, integer(&call.args()[3])?);
     let kept = |len| positions(&(first..end_after(last, len) as i64), len);
-    let (args, meter) = (call.args(), &mut Meter::new(call));
+    let args = call.args();
+    let meter = &mut Meter::new(call);
     let path = meter.path(args.get(1))?;
     let (opened, place) = locate(meter, &path, ALL_CHILDREN)?;
     if place.target(&path) == Some(Type::Array) {
-        let (kept, mut document) = (kept(place.document.len()), place.document);
+        let kept = kept(place.document.len());
+        let mut document = place.document;
         if kept.is_empty() {
             replace(call, opened, document, "[]".into(), Origin::Usual)?;
         } else {

@@ -44,7 +44,8 @@ pub(super) fn open<'k>(call: &mut Call, key: &'k [u8]) -> Result<(OpenKey<'k>, D
 
 /// `JSON.SET key path value [NX | XX] [FPHA type]`
 pub(super) fn set(call: &mut Call) -> Result<Reply, Failure> {
-    let (mut mode, mut options) = (Mode::Set, call.options(3));
+    let mut mode = Mode::Set;
+    let mut options = call.options(3);
     while let Some(option) = options.next() {
         match &*option {
             "nx" if mode == Mode::Set => mode = Mode::Add,
@@ -71,7 +72,8 @@ pub(super) fn merge(call: &mut Call) -> Result<Reply, Failure> {
 /// Executes `key path value`. Replies with nil if the mode or a missing parent prevents the change.
 fn put(call: &mut Call, args: &[Bytes], mode: Mode) -> Result<Reply, Failure> {
     let meter = &mut Meter::new(call);
-    let (path, value) = (meter.path(args.get(1))?, meter.value(&args[2])?);
+    let path = meter.path(args.get(1))?;
+    let value = meter.value(&args[2])?;
     let (opened, document) = open(meter.call, &args[0])?;
     match (document.exists(), &path.steps[..], mode) {
         (false, _, Mode::Replace) | (true, [], Mode::Add) => return Ok(Reply::Nil),
@@ -87,7 +89,8 @@ fn put(call: &mut Call, args: &[Bytes], mode: Mode) -> Result<Reply, Failure> {
         return patch::apply(meter, opened, place.document, Node::new(&value)).map(|()| Reply::Ok);
     }
     let excerpt = Excerpt::at(meter, place)?;
-    let (matches, levels) = (excerpt.search(meter, &path.steps)?, depth(&value));
+    let matches = excerpt.search(meter, &path.steps)?;
+    let levels = depth(&value);
     let text = match (mode, matches.is_empty()) {
         (Mode::Replace, _) | (Mode::Set, false) => {
             rewrite(meter, &excerpt.text, &outermost(matches), |_, _, old| {
@@ -127,7 +130,8 @@ fn add_member(
 
 /// `JSON.DEL key [path]`. Removing the root's last element or member deletes the key.
 pub(super) fn del(call: &mut Call) -> Result<Reply, Failure> {
-    let (args, meter) = (call.args(), &mut Meter::new(call));
+    let args = call.args();
+    let meter = &mut Meter::new(call);
     let path = meter.path(args.get(1))?;
     let (opened, document) = open(meter.call, &args[0])?;
     if !document.exists() || path.steps.is_empty() {
@@ -149,7 +153,8 @@ pub(super) fn del(call: &mut Call) -> Result<Reply, Failure> {
 
 /// `JSON.CLEAR key [path]`. Counts only the values that change.
 pub(super) fn clear(call: &mut Call) -> Result<Reply, Failure> {
-    let (args, meter) = (call.args(), &mut Meter::new(call));
+    let args = call.args();
+    let meter = &mut Meter::new(call);
     let path = meter.path(args.get(1))?;
     let (opened, document) = open(meter.call, &args[0])?;
     if !document.exists() {
@@ -184,7 +189,8 @@ pub(super) fn clear(call: &mut Call) -> Result<Reply, Failure> {
 /// their names are new, because a search for each would take quadratic time.
 pub(crate) fn append_entries(call: &mut Call, key: &[u8], piece: &[u8]) -> Result<(), Failure> {
     let meter = &mut Meter::new(call);
-    let (path, piece) = (meter.path(None)?, meter.value(piece)?);
+    let path = meter.path(None)?;
+    let piece = meter.value(piece)?;
     let (opened, document) = open(meter.call, key)?;
     if !document.exists() {
         return replace(meter.call, opened, document, piece, Origin::Usual);

@@ -62,7 +62,8 @@ pub(super) fn add_loaded(call: &mut Call, text: &Bytes) -> Result<(), Failure> {
     if text.len() > TEXT_BYTES_MAX {
         return Err(TOO_LONG.into());
     }
-    let (digest, mut loaded) = (digest_of(text), Catalog::read(call, LOADED)?);
+    let digest = digest_of(text);
+    let mut loaded = Catalog::read(call, LOADED)?;
     match loaded.position(&digest) {
         // An old script becomes the newest one, so that it outlasts the `EVALSHA` that follows.
         Some(at) if loaded.digests.len() - at > LOADED.scripts_max / 2 => _ = loaded.digests.remove(at),

@@ -197,7 +197,9 @@ impl Index for View<'_, '_, '_> {
 
     fn load_hash(&mut self, key: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Error> {
         self.read_document(key, Kind::Hash, |meter, collection| {
-            let (hash, mut pairs, mut total_bytes) = (Hash::open(collection)?, Vec::new(), 0);
+            let hash = Hash::open(collection)?;
+            let mut pairs = Vec::new();
+            let mut total_bytes = 0;
             hash.visit(meter.call, &mut |call, entry| {
                 let (field, value) = hash.pair(call, entry)?;
                 let bytes = 2 * STRING_BYTES + field.len() + value.len();
@@ -217,7 +219,8 @@ fn load_fields(
     collection: &Collection,
     fields: &[Bytes],
 ) -> Result<Vec<Option<Content>>, Failure> {
-    let (hash, mut contents) = (Hash::open(collection)?, Vec::new());
+    let hash = Hash::open(collection)?;
+    let mut contents = Vec::new();
     for field in fields {
         let value = hash.get(meter.call, field)?;
         meter.hold(STRING_BYTES + value.as_ref().map_or(0, Bytes::len))?;
@@ -234,7 +237,9 @@ fn load_paths(
     paths: &[Bytes],
     matches: Matches,
 ) -> Result<Vec<Option<Content>>, Failure> {
-    let (document, mut contents, mut whole) = (meter.call.open_document(collection)?, Vec::new(), None);
+    let document = meter.call.open_document(collection)?;
+    let mut contents = Vec::new();
+    let mut whole = None;
     for path in paths {
         let Some(path) = parse_path(meter.call, schema, path)? else {
             contents.push(None);

@@ -39,7 +39,9 @@ pub(super) fn keys_and_options(args: &[Bytes]) -> Result<(&[Bytes], &[Bytes]), C
 /// `numkeys key [key ...] [APPROX] [LIMIT limit]`. Only a union has `APPROX`.
 fn count(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
     let (keys, options) = keys_and_options(call.args())?;
-    let (mut options, mut is_approximate, mut limit) = (Options::new(options), false, None);
+    let mut options = Options::new(options);
+    let mut is_approximate = false;
+    let mut limit = None;
     while let Some(option) = options.next() {
         match &*option {
             "approx" if how == Combine::Union => is_approximate = true,
@@ -59,7 +61,8 @@ fn count(call: &mut Call, how: Combine) -> Result<Reply, Failure> {
 }
 
 fn count_exactly(call: &mut Call, how: Combine, keys: &[Bytes], limit: Option<u64>) -> Result<u64, Failure> {
-    let (mut count, mut seen) = (0, BTreeSet::new());
+    let mut count = 0;
+    let mut seen = BTreeSet::new();
     combine(call, how, keys, &mut |call, member| {
         if how != Combine::Union {
             count += 1;
@@ -75,7 +78,8 @@ fn count_exactly(call: &mut Call, how: Combine, keys: &[Bytes], limit: Option<u6
 
 /// Counts with a HyperLogLog, which takes constant memory and gives the same result as in Redis.
 fn estimate_union(call: &mut Call, keys: &[Bytes], limit: Option<u64>) -> Result<u64, Failure> {
-    let (mut registers, mut visited) = (Sketch::new().values(), 0_u64);
+    let mut registers = Sketch::new().values();
+    let mut visited = 0_u64;
     call.spend(REGISTERS_STEPS)?;
     combine(call, Combine::Union, keys, &mut |call, member| {
         call.spend_on_hash(&member)?;

@@ -253,7 +253,8 @@ impl Combined {
         let merged =
             (self.entries.len(), self.entries.iter().map(|(_, member, _)| member.len()).sum::<usize>());
         call.reserve(merged.1 - self.merged.1, merged.0 - self.merged.0)?;
-        (self.merged, self.added_bytes) = (merged, 0);
+        self.merged = merged;
+        self.added_bytes = 0;
         Ok(())
     }
 }
@@ -267,7 +268,8 @@ fn load_sources<'k>(call: &mut Call, args: &'k [Bytes]) -> Result<(Vec<Source>, 
         return Err(CommandError::from(text).into());
     }
     let (keys, rest) = counted_keys(args)?;
-    let (mut sources, mut memory_bytes) = (Vec::with_capacity(keys.len()), 0);
+    let mut sources = Vec::with_capacity(keys.len());
+    let mut memory_bytes = 0;
     for key in keys {
         let source = Source::load(call, key)?;
         memory_bytes += source.memory_bytes();

@@ -125,9 +125,14 @@ impl Options<'_> {
     /// Parses the options. `is_imported` permits an explicit id together with a producer, because
     /// the import source has already assigned the id.
     pub(super) fn parse(args: &[Bytes], adds: bool, is_imported: bool) -> Result<Options<'_>, CommandError> {
-        let (mut must_exist, mut threshold, mut is_exact, mut limit, mut entry) =
-            (false, None, true, None, None);
-        let (mut references, mut producer, mut rest) = (None, None, args);
+        let mut must_exist = false;
+        let mut threshold = None;
+        let mut is_exact = true;
+        let mut limit = None;
+        let mut entry = None;
+        let mut references = None;
+        let mut producer = None;
+        let mut rest = args;
         while let [option, after @ ..] = rest {
             rest = after;
             match (&*Word::new(option), after) {
@@ -159,10 +164,12 @@ impl Options<'_> {
                     return Err(TWO_PRODUCERS);
                 }
                 ("idmp", [name, id, after @ ..]) if adds => {
-                    (producer, rest) = (Some(Producer::new(name, Some(id))?), after);
+                    producer = Some(Producer::new(name, Some(id))?);
+                    rest = after;
                 }
                 ("idmpauto", [name, after @ ..]) if adds => {
-                    (producer, rest) = (Some(Producer::new(name, None)?), after);
+                    producer = Some(Producer::new(name, None)?);
+                    rest = after;
                 }
                 (word, _) if references.is_none() && References::parse(word).is_some() => {
                     references = References::parse(word);
@@ -190,7 +197,8 @@ impl Options<'_> {
                     None | Some(0) => u64::MAX,
                     Some(limit) => limit,
                 };
-                let (references, may_stop) = (references.unwrap_or_default(), adds || !is_exact);
+                let references = references.unwrap_or_default();
+                let may_stop = adds || !is_exact;
                 let trim =
                     threshold.map(|threshold| Trim { threshold, is_exact, count_max, references, may_stop });
                 return Ok(Options { must_exist, trim, producer, entry });

@@ -110,7 +110,8 @@ pub(super) fn xclaim(call: &mut Call) -> Result<Reply, Failure> {
         deliveries: None,
         only_ids: false,
     };
-    let (mut creates, mut is_changed) = (false, false);
+    let mut creates = false;
+    let mut is_changed = false;
     let mut options = call.options(4 + ids.len());
     while let Some(option) = options.next() {
         match (&*option, options.len()) {
@@ -176,7 +177,8 @@ pub(super) fn xautoclaim(call: &mut Call) -> Result<Reply, Failure> {
     let args = call.args();
     let min_idle = parse_min_idle(call)?;
     let start = *parse_range(&args[4], b"+")?.start();
-    let (mut count_max, mut only_ids) = (100, false);
+    let mut count_max = 100;
+    let mut only_ids = false;
     let mut options: argv::Options = call.options(5);
     while let Some(option) = options.next() {
         match &*option {
@@ -192,7 +194,8 @@ pub(super) fn xautoclaim(call: &mut Call) -> Result<Reply, Failure> {
     let (opened, mut stream, group) = open_group(call)?;
     call.count_lookup(opened.exists());
     let now = call.now().0;
-    let (mut found, mut cursor) = (Vec::new(), StreamId::ZERO);
+    let mut found = Vec::new();
+    let mut cursor = StreamId::ZERO;
     // As in Redis, the command examines up to ten times as many entries as it may claim. The
     // cursor in the reply says where the next `XAUTOCLAIM` should continue.
     let mut examined_left = count_max.saturating_mul(10).min(delivered_max(call));
@@ -216,7 +219,8 @@ pub(super) fn xautoclaim(call: &mut Call) -> Result<Reply, Failure> {
     })?;
     let mut claim =
         Claim { consumer_name: &args[2], consumer: None, delivered_ms: now, deliveries: None, only_ids };
-    let (mut claimed, mut removed) = (Vec::new(), Vec::new());
+    let mut claimed = Vec::new();
+    let mut removed = Vec::new();
     for (id, deliveries) in found {
         if let Some(deliveries) = deliveries {
             claimed.push(claim.apply(call, &mut stream, &group, id, deliveries)?);
@@ -239,14 +243,18 @@ pub(super) fn xnack(call: &mut Call) -> Result<Reply, Failure> {
         "fatal" => |_| i64::MAX as u64,
         _ => return Err(CommandError::new("ERR mode must be SILENT, FAIL, or FATAL").into()),
     };
-    let (mut ids, mut deliveries, mut creates, mut rest) = (None, None, false, &args[3..]);
+    let mut ids = None;
+    let mut deliveries = None;
+    let mut creates = false;
+    let mut rest = &args[3..];
     while let [option, after @ ..] = rest {
         rest = after;
         match (&*argv::Word::new(option), after) {
             ("force", _) => creates = true,
             ("retrycount", [count, after @ ..]) => {
                 let negative = |_| CommandError::new("ERR Invalid RETRYCOUNT value, must be >= 0");
-                (deliveries, rest) = (Some(u64::try_from(argv::integer(count)?).map_err(negative)?), after);
+                deliveries = Some(u64::try_from(argv::integer(count)?).map_err(negative)?);
+                rest = after;
             }
             ("ids", [count, after @ ..]) => {
                 let count = parse_integer(count).filter(|count| *count > 0);
@@ -254,7 +262,8 @@ pub(super) fn xnack(call: &mut Call) -> Result<Reply, Failure> {
                 let parts = after.split_at_checked(count as usize);
                 let (listed, after) =
                     parts.ok_or(CommandError::new("ERR number of IDs doesn't match numids"))?;
-                (ids, rest) = (Some(listed), after);
+                ids = Some(listed);
+                rest = after;
             }
             _ => {
                 let option = String::from_utf8_lossy(option);

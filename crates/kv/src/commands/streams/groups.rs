@@ -83,7 +83,8 @@ fn set_id(call: &mut Call) -> Result<Reply, Failure> {
 
 /// Parses `[MKSTREAM] [ENTRIESREAD count]`. `MKSTREAM` is only allowed with `CREATE`.
 fn parse_options(call: &Call, creates: bool) -> Result<(bool, Option<u64>), CommandError> {
-    let (mut creates_stream, mut entries_read) = (false, None);
+    let mut creates_stream = false;
+    let mut entries_read = None;
     let mut options = call.options(4);
     while let Some(option) = options.next() {
         match &*option {
@@ -122,7 +123,8 @@ fn open_group<'a>(call: &mut Call<'a, '_>) -> Result<(OpenKey<'a>, Stream, Group
 }
 
 pub(super) fn no_group(key: &[u8], group: &[u8]) -> CommandError {
-    let (key, group) = (String::from_utf8_lossy(key), String::from_utf8_lossy(group));
+    let key = String::from_utf8_lossy(key);
+    let group = String::from_utf8_lossy(group);
     CommandError::from(format!("NOGROUP No such consumer group '{group}' for key name '{key}'"))
 }
 
@@ -207,7 +209,9 @@ pub(super) fn xpending(call: &mut Call) -> Result<Reply, Failure> {
             None => return Ok(Reply::Array(Vec::new())),
         },
     };
-    let (mut found, mut names, now) = (Vec::new(), Names::default(), call.now().0);
+    let mut found = Vec::new();
+    let mut names = Names::default();
+    let now = call.now().0;
     stream.visit_pending(call, &group, consumer, *ids.start(), &mut |call, id, pending| {
         if found.len() as u64 >= count_max || id > *ids.end() {
             return Ok(false);
@@ -216,7 +220,8 @@ pub(super) fn xpending(call: &mut Call) -> Result<Reply, Failure> {
         if idle_ms >= u64::try_from(min_idle).unwrap_or(0) {
             let idle = pending.consumer.map_or(Reply::Integer(-1), |_| Reply::length(idle_ms));
             let name = names.get(call, &stream, &group, pending.consumer)?;
-            let (id, name) = (id_reply(call, id)?, call.text(name)?);
+            let id = id_reply(call, id)?;
+            let name = call.text(name)?;
             found.push(Reply::Array(vec![id, name, idle, Reply::length(pending.deliveries)]));
         }
         Ok(true)

@@ -38,7 +38,8 @@ impl<'a> Producer<'a> {
 /// Hashes fields and values, whatever the order of the pairs. The bytes are those of Redis 8.8, so
 /// a stream recognizes duplicates after it has moved with `DUMP` and `RESTORE`.
 fn hash(call: &mut Call, fields: &[Bytes]) -> Result<Bytes, Failure> {
-    let (mut sums, mut mixed) = ([0_u64; 2], [0_u64; 2]);
+    let mut sums = [0_u64; 2];
+    let mut mixed = [0_u64; 2];
     for [field, value] in fields.as_chunks().0 {
         let pair = [&field[..], &(field.len() as u64).to_le_bytes(), value].concat();
         call.spend_on_hash(&pair)?;
@@ -72,7 +73,8 @@ pub(super) fn remember(
     id: &IdempotentId,
     entry: StreamId,
 ) -> Result<(), Failure> {
-    let (old, now_ms) = (stream.idempotence(call)?, call.now().0);
+    let old = stream.idempotence(call)?;
+    let now_ms = call.now().0;
     stream.remember(call, &old, id, entry, now_ms)?;
     stream.put_idempotence(call, &Idempotence { added: next_count(old.added), ..old })
 }
@@ -83,7 +85,8 @@ pub(super) fn xcfgset(call: &mut Call) -> Result<Reply, Failure> {
     if !opened.exists() {
         return Err(NO_SUCH_KEY.into());
     }
-    let (mut duration_s, mut ids_max) = (None, None);
+    let mut duration_s = None;
+    let mut ids_max = None;
     let mut options = call.options(1);
     while let Some(option) = options.next() {
         let (setting, max, unit) = match (&*option, options.len()) {
@@ -102,7 +105,8 @@ pub(super) fn xcfgset(call: &mut Call) -> Result<Reply, Failure> {
         return Err(CommandError::new("ERR At least one parameter must be specified").into());
     }
     let old = stream.idempotence(call)?;
-    let (duration_s, ids_max) = (duration_s.unwrap_or(old.duration_s), ids_max.unwrap_or(old.ids_max));
+    let duration_s = duration_s.unwrap_or(old.duration_s);
+    let ids_max = ids_max.unwrap_or(old.ids_max);
     let new = Idempotence { duration_s, ids_max, ..old };
     if new != old {
         stream.forget_all(call, &may_reap(call))?;

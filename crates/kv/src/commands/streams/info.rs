@@ -109,7 +109,8 @@ fn xinfo_groups(call: &mut Call) -> Result<Reply, Failure> {
 }
 
 fn xinfo_consumers(call: &mut Call) -> Result<Reply, Failure> {
-    let (key, name) = (&call.args()[1], &call.args()[2]);
+    let key = &call.args()[1];
+    let name = &call.args()[2];
     let stream = load(call, key)?.ok_or(NO_SUCH_KEY)?;
     let group = stream.group(call, name)?.ok_or_else(|| no_group(key, name))?;
     consumers(call, &stream, &group)
@@ -182,7 +183,8 @@ fn describe(call: &mut Call, stream: &Stream, details: Option<u64>) -> Result<Re
 }
 
 fn groups(call: &mut Call, stream: &Stream) -> Result<Reply, Failure> {
-    let (positions, mut groups) = (Positions::of(call, stream)?, Vec::new());
+    let positions = Positions::of(call, stream)?;
+    let mut groups = Vec::new();
     stream.visit_groups(call, &mut |call, name, group| {
         let fields = vec![
             ("name", call.text(name)?),
@@ -199,7 +201,8 @@ fn groups(call: &mut Call, stream: &Stream) -> Result<Reply, Failure> {
 }
 
 fn consumers(call: &mut Call, stream: &Stream, group: &Group) -> Result<Reply, Failure> {
-    let (now, mut consumers) = (call.now().0, Vec::new());
+    let now = call.now().0;
+    let mut consumers = Vec::new();
     stream.visit_consumers(call, group, &mut |call, consumer| {
         let pending = stream.count_pending(call, group, Some(consumer.number))?;
         let fields = vec![
@@ -217,7 +220,8 @@ fn consumers(call: &mut Call, stream: &Stream, group: &Group) -> Result<Reply, F
 /// Describes all groups and their consumers, with up to `count` pending entries for each group and
 /// each consumer.
 fn full_groups(call: &mut Call, stream: &Stream, count: u64) -> Result<Reply, Failure> {
-    let (positions, mut groups) = (Positions::of(call, stream)?, Vec::new());
+    let positions = Positions::of(call, stream)?;
+    let mut groups = Vec::new();
     stream.visit_groups(call, &mut |call, name, group| {
         let mut consumers = Vec::new();
         stream.visit_consumers(call, &group, &mut |call, consumer| {
@@ -256,7 +260,8 @@ fn pending(
     consumer: Option<&Consumer>,
     count: u64,
 ) -> Result<Reply, Failure> {
-    let (mut found, mut names) = (Vec::new(), Names::default());
+    let mut found = Vec::new();
+    let mut names = Names::default();
     let number = consumer.map(|consumer| consumer.number);
     stream.visit_pending(call, group, number, StreamId::ZERO, &mut |call, id, pending| {
         let mut fields = vec![id_reply(call, id)?];

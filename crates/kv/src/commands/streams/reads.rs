@@ -41,8 +41,12 @@ impl<'a> ReadArguments<'a> {
         has_group: bool,
         level: FeatureLevel,
     ) -> Result<ReadArguments<'a>, CommandError> {
-        let (mut group, mut no_ack, mut min_idle_ms, mut count_max) = (None, false, None, u64::MAX);
-        let (mut options, mut totals) = (Options::new(args), Totals::default());
+        let mut group = None;
+        let mut no_ack = false;
+        let mut min_idle_ms = None;
+        let mut count_max = u64::MAX;
+        let mut options = Options::new(args);
+        let mut totals = Totals::default();
         while let Some(option) = options.next() {
             match (&*option, options.len()) {
                 ("block", 1..) => check_timeout(options.value()?)?,
@@ -258,7 +262,9 @@ impl IdleEntries {
         min_idle_ms: u64,
         count_max: u64,
     ) -> Result<IdleEntries, Failure> {
-        let (mut idle, now, deleted_max) = (IdleEntries::default(), call.now().0, delivered_max(call) / 4);
+        let mut idle = IdleEntries::default();
+        let now = call.now().0;
+        let deleted_max = delivered_max(call) / 4;
         stream.visit_longest_idle(call, group, &mut |call, id, pending| {
             match pending {
                 Some(pending) if pending.idle_ms(now) < min_idle_ms => {
@@ -299,7 +305,8 @@ impl Delivery {
         request: &mut ReadArguments,
         must_return: bool,
     ) -> Result<Delivery, Failure> {
-        let (mut delivery, now) = (Delivery::default(), call.now());
+        let mut delivery = Delivery::default();
+        let now = call.now();
         if let Some(min_idle_ms) = request.min_idle_ms {
             delivery.idle = IdleEntries::find(call, stream, group, min_idle_ms, request.count_max)?;
         }
@@ -388,7 +395,8 @@ fn deliver_again(
     first: StreamId,
     request: &mut ReadArguments,
 ) -> Result<Vec<Reply>, Failure> {
-    let (mut own, mut found) = (Vec::new(), Vec::new());
+    let mut own = Vec::new();
+    let mut found = Vec::new();
     stream.visit_pending(call, group, Some(consumer), first, &mut |call, id, pending| {
         call.spend(1)?;
         own.push((id, pending));
@@ -398,7 +406,8 @@ fn deliver_again(
         let entry = match stream.get(call, id)? {
             Some(fields) if !found.is_empty() && !has_room(call, &fields) => break,
             Some(fields) => {
-                let (delivered_ms, deliveries) = (call.now().0, next_count(pending.deliveries));
+                let delivered_ms = call.now().0;
+                let deliveries = next_count(pending.deliveries);
                 stream.put_pending(call, group, id, &Pending { delivered_ms, deliveries, ..pending })?;
                 entry_reply(call, id, fields)?
             }

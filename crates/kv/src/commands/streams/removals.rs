@@ -117,8 +117,10 @@ impl Trim {
         count: u64,
         end: u64,
     ) -> Result<u64, Failure> {
-        let (steps_left, steps_max) = (call.steps_left(), call.steps_max().0 / STEPS_DIVISOR);
-        let (mut kept, mut removed) = (0, 0);
+        let steps_left = call.steps_left();
+        let steps_max = call.steps_max().0 / STEPS_DIVISOR;
+        let mut kept = 0;
+        let mut removed = 0;
         while removed < count && kept + removed < end {
             if self.may_stop && steps_left - call.steps_left() > steps_max {
                 break;
@@ -158,7 +160,8 @@ fn in_whole_nodes(call: &mut Call, stream: &Stream, count: u64) -> Result<u64, F
     for (position, size) in positions.clone().zip(stream.sizes(call, positions)?) {
         // An entry that doesn't fit begins the next node.
         if bytes + size >= NODE_BYTES {
-            (whole, bytes) = (position, 0);
+            whole = position;
+            bytes = 0;
         }
         bytes += size + ENTRY_OVERHEAD_BYTES;
     }
@@ -209,16 +212,19 @@ fn parse_removal(mut args: &[Bytes]) -> Result<(References, &[Bytes]), CommandEr
     const BAD_COUNT: CommandError = CommandError::new("ERR Number of IDs must be a positive integer");
     const TOO_FEW: CommandError =
         CommandError::new("ERR The `numids` parameter must match the number of arguments");
-    let (mut references, mut ids) = (None, None);
+    let mut references = None;
+    let mut ids = None;
     while let [option, after @ ..] = args {
         match (&*Word::new(option), after) {
             ("ids", [count, after @ ..]) => {
                 let count = parse_integer(count).filter(|count| *count > 0).ok_or(BAD_COUNT)?;
                 let (listed, after) = after.split_at_checked(count as usize).ok_or(TOO_FEW)?;
-                (ids, args) = (Some(listed), after);
+                ids = Some(listed);
+                args = after;
             }
             (word, _) if references.is_none() => {
-                (references, args) = (Some(References::parse(word).ok_or(CommandError::SYNTAX)?), after);
+                references = Some(References::parse(word).ok_or(CommandError::SYNTAX)?);
+                args = after;
             }
             _ => return Err(CommandError::SYNTAX),
         }
@@ -236,9 +242,11 @@ fn remove(
     references: References,
     ids: &[Bytes],
 ) -> Result<Reply, Failure> {
-    let (ids, len) = (parse_ids(ids)?, stream.len());
+    let ids = parse_ids(ids)?;
+    let len = stream.len();
     let groups = references.groups(call, &stream)?;
-    let (mut replies, mut is_changed) = (Vec::new(), false);
+    let mut replies = Vec::new();
+    let mut is_changed = false;
     for id in ids {
         if let Some(group) = &acknowledges {
             if !stream.remove_pending(call, group, id)? {

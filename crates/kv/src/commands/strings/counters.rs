@@ -69,7 +69,8 @@ type Sum = (Option<String>, [Reply; 2]);
 
 impl<'a> Increment<'a> {
     fn parse(call: &Call<'a, '_>) -> Result<Increment<'a>, CommandError> {
-        let (mut parsed, mut options) = (Increment::default(), call.options(1));
+        let mut parsed = Increment::default();
+        let mut options = call.options(1);
         while let Some(option) = options.next() {
             let has_delta = parsed.by_integer.is_some() || parsed.by_decimal.is_some();
             let has_time = parsed.time.is_some() || parsed.persists;

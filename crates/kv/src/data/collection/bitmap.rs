@@ -82,7 +82,9 @@ impl Bitmap {
 
     /// Reads a sparse string from the rest of a head record.
     pub(crate) fn read(from: &mut Decoder) -> Result<Bitmap, DecodeError> {
-        let (len, pages, root) = (from.varint()?, Pages::read(from)?, from.slice(from.remaining())?);
+        let len = from.varint()?;
+        let pages = Pages::read(from)?;
+        let root = from.slice(from.remaining())?;
         if len > Bitmap::BYTES_MAX || root.len() < EMPTY_LEAF.len() {
             return Err(DecodeError::Invalid("a sparse string is too long, or has no root"));
         }
@@ -91,7 +93,8 @@ impl Bitmap {
 
     /// Checks the pages, and that no block lies after the end.
     pub(crate) fn verify(&self, reader: &dyn Reader) -> Result<(), StoreError> {
-        let (mut check, mut fits) = (Check::new(reader, &self.pages), true);
+        let mut check = Check::new(reader, &self.pages);
+        let mut fits = true;
         check
             .tree(&self.root, Order::Keys, &mut |key| fits &= start_of(key).is_ok_and(|at| at < self.len))?;
         if fits { check.finish() } else { Err(malformed()) }
@@ -105,13 +108,16 @@ impl Bitmap {
         visit: VisitPart<R>,
     ) -> Result<(), Failure> {
         let tree = Tree::open(&self.root, true)?;
-        let (skip, mut next) = (tree.rank(records, &self.pages, &key(part.start / BLOCK))?, part.start);
+        let skip = tree.rank(records, &self.pages, &key(part.start / BLOCK))?;
+        let mut next = part.start;
         tree.visit(records, &self.pages, skip, Direction::Forward, &mut |records, entry| {
-            let (start, block) = (start_of(&entry.key)?, block_of(entry)?);
+            let start = start_of(&entry.key)?;
+            let block = block_of(entry)?;
             if start + BLOCK <= next {
                 return Err(malformed().into());
             }
-            let (first, end) = (start.max(next), part.end.min(start + BLOCK));
+            let first = start.max(next);
+            let end = part.end.min(start + BLOCK);
             next = end;
             let within = || (first - start) as usize..(end - start) as usize;
             Ok(first < end && visit(records, first, block.slice(within()))? && end < part.end)
@@ -135,9 +141,11 @@ impl Bitmap {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), Failure> {
-        let (mut tree, end) = (Tree::open(&self.root, true)?, offset + bytes.len() as u64);
+        let mut tree = Tree::open(&self.root, true)?;
+        let end = offset + bytes.len() as u64;
         for number in offset / BLOCK..end.div_ceil(BLOCK) {
-            let (key, start) = (key(number), number * BLOCK);
+            let key = key(number);
+            let start = number * BLOCK;
             let mut block = match tree.get(records, &self.pages, At::Key(&key))? {
                 Some(entry) => block_of(&entry)?.to_vec(),
                 None => vec![0; Bitmap::BLOCK_BYTES],
@@ -151,7 +159,8 @@ impl Bitmap {
                 tree.put(records, &mut self.pages, At::Key(&key), &key, &block)?;
             }
         }
-        (self.len, self.root) = (self.len.max(end), tree.close());
+        self.len = self.len.max(end);
+        self.root = tree.close();
         Ok(())
     }
 }

@@ -93,11 +93,13 @@ impl<'a> Check<'a> {
         if self.seen_bytes != self.pages.bytes() {
             return Err(corrupt("a collection", "its recorded size is wrong"));
         }
-        let ((mut next, free_len), in_use) = (self.pages.free_list(), self.seen.len());
+        let (mut next, free_len) = self.pages.free_list();
+        let in_use = self.seen.len();
         while next > 0 {
             next = next_free(&self.record(next)?)?;
         }
-        let (free, all) = (self.seen.len() - in_use, self.seen.len());
+        let free = self.seen.len() - in_use;
+        let all = self.seen.len();
         if free != free_len as usize || all != self.pages.len() as usize {
             return Err(corrupt("a collection", "a page is neither used nor free"));
         }

@@ -177,10 +177,12 @@ impl Hash {
             });
         }
         let mut found: BTreeMap<u64, Option<Entry>> = positions.iter().map(|at| (*at, None)).collect();
-        let (mut next, mut missing) = (0, found.len());
+        let mut next = 0;
+        let mut missing = found.len();
         self.visit(records, &mut |_, entry| {
             if let Some(place) = found.get_mut(&next) {
-                (*place, missing) = (Some(entry.clone()), missing - 1);
+                *place = Some(entry.clone());
+                missing -= 1;
             }
             next += 1;
             Ok(missing > 0)
@@ -342,7 +344,9 @@ impl Hash {
 /// Checks the second tree of a hash with `len` entries, after the first one was checked.
 pub(super) fn verify(check: &mut Check, rest: &Bytes, len: u64) -> Result<(), StoreError> {
     let Some((expiries, root)) = FieldExpiries::read(rest) else { return Ok(()) };
-    let (mut unmatched, mut first, mut last) = (mem::take(&mut check.expiries), None, None);
+    let mut unmatched = mem::take(&mut check.expiries);
+    let mut first = None;
+    let mut last = None;
     let count = check.tree(&rest.slice_ref(root), Order::Keys, &mut |key| {
         unmatched ^= xxh3_64(key);
         last = expiry_of(key).ok();

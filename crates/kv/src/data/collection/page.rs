@@ -168,9 +168,11 @@ impl Node {
     /// Returns all items of this node's page, each with the position of its first entry.
     pub(super) fn items(self, page: &[u8]) -> Result<Vec<(Item<'_>, u64)>, Fault> {
         self.check_len(page)?;
-        let (mut all, mut next) = (Vec::with_capacity(page.len() / 12), self.start);
+        let mut all = Vec::with_capacity(page.len() / 12);
+        let mut next = self.start;
         for item in items(page) {
-            let (item, start) = (item?, next);
+            let item = item?;
+            let start = next;
             next += item.len(self.height)?;
             all.push((item, start));
         }
@@ -283,7 +285,8 @@ fn items_at(page: &[u8], mut next: usize) -> impl Iterator<Item = Result<Item<'_
 #[inline]
 pub(super) fn item_at(page: &[u8], start: usize) -> Result<Item<'_>, Fault> {
     let Some([key_len, low, high, rest @ ..]) = page.get(start..) else { return Err(Fault::Malformed) };
-    let (key_len, form) = (usize::from(*key_len), u16::from_le_bytes([*low, *high]));
+    let key_len = usize::from(*key_len);
+    let form = u16::from_le_bytes([*low, *high]);
     let len = key_len + usize::from(form & FORM_LENGTH);
     let (key, value) = rest.get(..len).ok_or(Fault::Malformed)?.split_at(key_len);
     Ok(Item { range: start..start + HEADER_BYTES + len, key, flags: form & !FORM_LENGTH, value })
@@ -396,7 +399,9 @@ pub(super) fn bound<'k>(last: &[u8], first: &'k [u8]) -> &'k [u8] {
 
 /// Divides the items of a page. A new part begins with each item for which `ends` is true.
 fn parts(page: &[u8], ends: impl Fn(&Part, &Item) -> bool) -> Result<Vec<Part>, Fault> {
-    let (height, mut parts, mut previous) = (page[0], Vec::<Part>::new(), &[][..]);
+    let height = page[0];
+    let mut parts = Vec::<Part>::new();
+    let mut previous = &[][..];
     for item in items(page) {
         let item = item?;
         if parts.last().is_none_or(|part| ends(part, &item)) {
@@ -404,7 +409,8 @@ fn parts(page: &[u8], ends: impl Fn(&Part, &Item) -> bool) -> Result<Vec<Part>, 
             parts.push(Part { key: key.to_vec(), page: vec![height], len: 0 });
         }
         let part = parts.last_mut().expect("the first item has begun a part");
-        (part.len, previous) = (part.len + item.len(height)?, item.key);
+        part.len += item.len(height)?;
+        previous = item.key;
         part.page.extend_from_slice(&page[item.range]);
     }
     Ok(parts)

@@ -38,7 +38,8 @@ pub(crate) trait Paged: Sized {
         steps_left: u64,
     ) -> Result<Option<(ValueId, u32)>, Failure> {
         let old = self.pages();
-        let (in_use, free) = (old.in_use(), old.len() - old.in_use());
+        let in_use = old.in_use();
+        let free = old.len() - old.in_use();
         let is_quick = in_use <= MOVED_PAGES_MAX && u64::from(in_use) * STEPS_PER_PAGE <= steps_left;
         let moves = is_quick && free > 0 && (in_use == 0 || free > FREE_KEPT + FREE_PER_PAGE * in_use);
         if !moves {

@@ -68,7 +68,8 @@ impl Pages {
             return Ok(Pages::default());
         }
         let id = ValueId(u64::from_be_bytes(from.array()?));
-        let (free, free_len) = (from.varint_u32()?, from.varint_u32()?);
+        let free = from.varint_u32()?;
+        let free_len = from.varint_u32()?;
         if free > used || free_len >= used || (free == 0) != (free_len == 0) {
             return Err(DecodeError::Invalid("a collection's page counts are inconsistent"));
         }
@@ -216,7 +217,8 @@ impl Pages {
     ) -> Result<(), Failure> {
         self.resize(bytes, 0);
         records.put_page(self.id()?, number, [&[FREE][..], &self.free.to_le_bytes()].concat().into())?;
-        (self.free, self.free_len) = (number, self.free_len + 1);
+        self.free = number;
+        self.free_len += 1;
         Ok(())
     }
 

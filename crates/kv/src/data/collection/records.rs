@@ -134,7 +134,8 @@ pub(crate) fn copy_to_splice(page: &[u8]) -> Vec<u8> {
 
 /// A faster `Vec::splice`. The standard version moves bytes one at a time.
 pub(crate) fn splice(record: &mut Vec<u8>, range: Range<usize>, bytes: &[u8]) {
-    let (old_len, end) = (record.len(), range.start + bytes.len());
+    let old_len = record.len();
+    let end = range.start + bytes.len();
     if end != range.end {
         let new_len = old_len - range.end + end;
         record.resize(old_len.max(new_len), 0);

@@ -71,7 +71,8 @@ impl SortedSet {
             records.spend_on_elements(members.len() as u64 * SORT_ELEMENTS)?;
             members.sort_unstable_by(order);
         }
-        let (mut pages, mut by_score) = (Pages::default(), Builder::default());
+        let mut pages = Pages::default();
+        let mut by_score = Builder::default();
         for (member, score) in &members {
             records.check_length(member.len() as u64)?;
             by_score.push(records, &mut pages, &score_key(*score, member), split(member).1)?;
@@ -154,7 +155,8 @@ impl SortedSet {
         if let Some(old) = &old {
             self.remove_entry(records, member, old.score)?;
         }
-        let (key, rest) = (score_key(score, member), split(member).1);
+        let key = score_key(score, member);
+        let rest = split(member).1;
         let at = match member.len() < LONG_BYTES {
             true => At::Key(&key),
             false => At::Gap(self.rank(records, member, score)?, &key),
@@ -294,7 +296,9 @@ impl SortedSet {
         if member.len() < LONG_BYTES {
             return rank(included);
         }
-        let (mut low, mut high, wanted) = (rank(false)?, rank(true)?, split(member).1);
+        let mut low = rank(false)?;
+        let mut high = rank(true)?;
+        let wanted = split(member).1;
         while low < high {
             let middle = low.midpoint(high);
             let entry = self.by_score.nth(records, &self.pages, middle)?;
@@ -351,7 +355,8 @@ impl SortedSet {
     }
 
     fn member(&self, records: &mut impl Records, entry: &Entry) -> Result<(Bytes, f64), Failure> {
-        let (score, start) = (parse_score(&entry.key)?, entry.key.slice(SCORE_BYTES..));
+        let score = parse_score(&entry.key)?;
+        let start = entry.key.slice(SCORE_BYTES..);
         let rest = self.pages.read_value(records, entry.value.clone())?;
         Ok((if rest.is_empty() { start } else { [start, rest].concat().into() }, score))
     }

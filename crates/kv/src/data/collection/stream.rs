@@ -57,7 +57,8 @@ impl StreamId {
 
     /// The id as clients see it: `ms-sequence`.
     pub(crate) fn text(self) -> Bytes {
-        let (mut ms, mut seq) = (itoa::Buffer::new(), itoa::Buffer::new());
+        let mut ms = itoa::Buffer::new();
+        let mut seq = itoa::Buffer::new();
         [ms.format(self.ms()), seq.format(self.0 as u64)].join("-").into()
     }
 

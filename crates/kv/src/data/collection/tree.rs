@@ -307,7 +307,9 @@ impl Tree {
     ) -> Result<bool, Failure> {
         let page = Bytes::from(self.read(records, pages, node)?);
         node.check_len(&page)?;
-        let (mut items, mut visited, mut goes_on) = (node.items_from(&page, at)?, 0, true);
+        let mut items = node.items_from(&page, at)?;
+        let mut visited = 0;
+        let mut goes_on = true;
         while goes_on && let Some(item) = items.next() {
             let (item, position) = item?;
             visited += 1;
@@ -353,14 +355,17 @@ impl Tree {
         visit: Visit<R>,
     ) -> Result<u64, Failure> {
         let Ok(from) = u32::try_from(cursor) else { return Ok(0) };
-        let (mut seen, mut last, mut next) = (0, None, 0);
+        let mut seen = 0;
+        let mut last = None;
+        let mut next = 0;
         self.visit_from(records, pages, &from.to_be_bytes(), &mut |records, entry| {
             let hash = entry.key.first_chunk::<HASH_BYTES>().map(|hash| u32::from_be_bytes(*hash));
             if seen >= count && last != hash {
                 next = hash.map_or(0, u64::from);
                 return Ok(false);
             }
-            (seen, last) = (seen + 1, hash);
+            seen += 1;
+            last = hash;
             visit(records, entry)
         })?;
         Ok(next)

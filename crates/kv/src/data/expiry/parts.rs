@@ -26,7 +26,9 @@ pub(super) fn reap(
     steps_left: &mut u64,
 ) -> Result<(), StoreError> {
     let Value::Collection(collection) = &head.value else { unreachable!("only a collection has parts") };
-    let (database, start, savepoint) = (database_of(&store_key), state.usage.steps, state.open_savepoint());
+    let database = database_of(&store_key);
+    let start = state.usage.steps;
+    let savepoint = state.open_savepoint();
     let result = Reaping { state: &mut *state }.run(collection, start + *steps_left);
     *steps_left = steps_left.saturating_sub(state.usage.steps - start);
     match result {

@@ -122,7 +122,8 @@ impl Catalog {
     /// to `matched`, which can be quadratic in its length.
     #[inline]
     pub(crate) fn covering(&self, database: Database, mut key: &[u8], matched: &mut u64) -> Vec<IndexId> {
-        let (mut candidates, mut found) = (&self.prefixes[..], Vec::new());
+        let mut candidates = &self.prefixes[..];
+        let mut found = Vec::new();
         while !candidates.is_empty() {
             let end =
                 candidates.partition_point(|(other, prefix, _)| (*other, &prefix[..]) <= (database, key));

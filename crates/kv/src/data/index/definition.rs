@@ -92,8 +92,11 @@ impl Encoding for Definition {
     fn read(from: &mut Decoder) -> Result<Definition, DecodeError> {
         const INVALID: DecodeError = DecodeError::Invalid("its schema is invalid");
         let record_bytes = from.remaining();
-        let (id, database, name) = (IndexId::read(from)?, read_database(from)?, from.bytes()?);
-        let (aliases, retired_until) = (from.list(1, Decoder::bytes)?, read_time(from)?);
+        let id = IndexId::read(from)?;
+        let database = read_database(from)?;
+        let name = from.bytes()?;
+        let aliases = from.list(1, Decoder::bytes)?;
+        let retired_until = read_time(from)?;
         let schema = Schema::parse(&from.list(1, Decoder::bytes)?).map_err(|_| INVALID)?;
         let bytes = record_bytes + OVERHEAD_BYTES * (schema.prefixes.len() + aliases.len());
         let definition = Definition::new(id, database, name, schema).map_err(|_| INVALID)?;

@@ -178,7 +178,8 @@ impl Batch {
     /// if no undo to one of the open `marks` would restore it. Returns the freed bytes.
     pub(super) fn rewrite(&mut self, key: &[u8], record: Bytes, marks: &[usize]) -> usize {
         let slot = self.find(xxh3_64(key), key).expect("the request has changed the record");
-        let (mut freed_bytes, mut previous) = (0, None);
+        let mut freed_bytes = 0;
+        let mut previous = None;
         if let Some(Edit::Rewrite { last, previous: before }) = self.edit(slot) {
             previous = Some(last);
             // An undo that passes `last` then goes on to `before`, which restores an older version.
@@ -301,7 +302,8 @@ mod tests {
         let keys = (0..2 * READ_BYTES_MAX / PAGE_BYTES).map(|number| Bytes::from(format!("page {number}")));
         let page = Bytes::from(vec![7; PAGE_BYTES]);
         let store = MemStore::from_pairs(keys.clone().map(|key| (key, page.clone()))).unwrap();
-        let (mut batch, mut arena) = (Batch::default(), Arena::default());
+        let mut batch = Batch::default();
+        let mut arena = Arena::default();
         let usage = &mut Usage::default();
         for key in keys {
             assert_eq!(batch.page(&store, &mut arena, usage, &key).unwrap().as_deref(), Some(&page[..]));

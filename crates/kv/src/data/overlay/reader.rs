@@ -45,7 +45,8 @@ impl Overlay<'_> {
         &mut self,
         keys: impl ExactSizeIterator<Item = Option<(Database, &'k [u8])>>,
     ) -> Vec<Option<Bytes>> {
-        let (mut store_keys, mut previous) = (Vec::<Option<Bytes>>::with_capacity(keys.len()), None);
+        let mut store_keys = Vec::<Option<Bytes>>::with_capacity(keys.len());
+        let mut previous = None;
         for key in keys {
             store_keys.push(match key {
                 Some(_) if key == previous => store_keys.last().cloned().flatten(),
@@ -118,12 +119,14 @@ impl Reader for Overlay<'_> {
         let mut slots = sorted.range::<[u8], _>((Bound::Included(from), upper));
         // A merge looks ahead on both sides, over any number of removed or undone records, which no
         // step counts. So it merges a piece at a time, each with twice as many slots as the last.
-        let (mut start, mut count) = (from, 2);
+        let mut start = from;
+        let mut count = 2;
         loop {
             let end = slots.clone().nth(count).map(|(key, _)| &key[..]);
             let go_on = self.merge(start, end.unwrap_or(to), slots.by_ref().take(count), visit)?;
             let Some(end) = end.filter(|_| go_on) else { return Ok(()) };
-            (start, count) = (end, 2 * count);
+            start = end;
+            count *= 2;
         }
     }
 

@@ -9,7 +9,8 @@ impl Call<'_, '_> {
     /// Adds an audit record for this command. The record is discarded if the command is undone.
     pub(crate) fn audit(&mut self, databases: &[Database]) {
         let user = self.author.cloned().unwrap_or(Bytes::from_static(DEFAULT_USER));
-        let (command, unix_ms) = (self.spec().name, self.clock().unix_ms(self.now()));
+        let command = self.spec().name;
+        let unix_ms = self.clock().unix_ms(self.now());
         let state = self.log();
         state.audits.add(Audit {
             entry: state.entry.index(),

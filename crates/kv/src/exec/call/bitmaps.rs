@@ -70,7 +70,8 @@ impl Call<'_, '_> {
             }
             bitmap.put(self, *offset, bytes)?;
         }
-        let (len, expiry) = (bitmap.len, opened.expiry());
+        let len = bitmap.len;
+        let expiry = opened.expiry();
         self.save_sparse(opened, bitmap, expiry).map(|()| len)
     }
 

@@ -86,7 +86,8 @@ impl Call<'_, '_> {
         collection: Collection,
         expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
-        let (key, is_removed) = (opened.key, opened.exists() && !collection.may_stay());
+        let key = opened.key;
+        let is_removed = opened.exists() && !collection.may_stay();
         if let Some(old) = opened.head.take() {
             self.log().remove(opened.store_key.clone(), key, &old)?;
         }
@@ -176,7 +177,8 @@ impl Call<'_, '_> {
     /// Copies the value and the expiry of one key to another.
     pub(crate) fn copy(&mut self, from: &OpenKey<'_>, to: OpenKey<'_>) -> Result<(), Failure> {
         let head = from.head.as_ref().expect("only a key that exists is copied");
-        let (database, event) = (database_of(&to.store_key), self.event());
+        let database = database_of(&to.store_key);
+        let event = self.event();
         let mut copy = head.value.clone();
         match &mut copy {
             Value::String(Stored::Sparse(bitmap)) => self.copy_pages(bitmap)?,
@@ -187,7 +189,8 @@ impl Call<'_, '_> {
                 *value = self.log().store_value(&bytes);
             }
         }
-        let (state, old) = (self.log(), to.head.as_ref());
+        let state = self.log();
+        let old = to.head.as_ref();
         state.discard(old);
         state.put_value(to.store_key, to.key, old, copy, head.expiry)?;
         state.outbox.notify(database, to.key, "new");
@@ -314,7 +317,8 @@ mod tests {
 
     #[test]
     fn a_command_that_forgets_to_save_pages_is_undone() {
-        let (store, mut arena) = (MemStore::new(), Arena::default());
+        let store = MemStore::new();
+        let mut arena = Arena::default();
         let mut state = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
         state.begin(Index(1), ClusterTime(0));
         let command = Command::new(&FORGETFUL, Database::FIRST, &["key".into()]).unwrap();

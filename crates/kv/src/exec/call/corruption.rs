@@ -32,7 +32,8 @@ impl Call<'_, '_> {
     /// Pages don't know their key, and remembering each key that a command looks up would slow
     /// down all commands. So if there are several keys, this function verifies their values.
     pub(super) fn blame(&self, reason: String) -> Result<(CommandError, u64), StoreError> {
-        let (database, reader) = (self.database(), self.reader());
+        let database = self.database();
+        let reader = self.reader();
         let keys: BTreeSet<&Bytes> = self.spec().named_keys(self.args()).collect();
         let is_sole = keys.len() == 1 && !self.command.touches_any_key();
         let mut steps = 0;

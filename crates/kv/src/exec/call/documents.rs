@@ -67,7 +67,8 @@ impl Call<'_, '_> {
         origin: Origin,
         store: impl FnOnce(&mut Self, Layout) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let (layout, bytes) = (self.layout(), text_bytes as u64 * GROWTH_MAX);
+        let layout = self.layout();
+        let bytes = text_bytes as u64 * GROWTH_MAX;
         match origin {
             _ if layout.style == Style::Level1 => store(self, layout),
             Origin::Usual if self.has_room_for(bytes)? => store(self, layout),
@@ -105,7 +106,8 @@ impl Call<'_, '_> {
     /// Whether the database can grow by this much without becoming full. A cache usually can,
     /// because it's expected to evict keys for new data.
     fn has_room_for(&mut self, bytes: u64) -> Result<bool, Failure> {
-        let (database, limits) = (self.database(), self.limits);
+        let database = self.database();
+        let limits = self.limits;
         self.has_room(|mut counts| {
             counts.bytes = counts.bytes.saturating_add(bytes);
             counts.persistent_bytes = counts.persistent_bytes.saturating_add(bytes);
@@ -116,7 +118,9 @@ impl Call<'_, '_> {
     /// Whether the disks have room, and the database `fits` if it has a size limit. Room that the
     /// request has made doesn't count, because one that began in a full database must not grow it.
     fn has_room(&mut self, fits: impl Fn(Counts) -> bool) -> Result<bool, Failure> {
-        let (database, limits, state) = (self.database(), self.limits, self.log());
+        let database = self.database();
+        let limits = self.limits;
+        let state = self.log();
         if state.entry.disks_full() || limits.quotas.of(database).bytes_max == 0 {
             return Ok(!state.entry.disks_full());
         }
@@ -143,7 +147,8 @@ impl Call<'_, '_> {
         self.budget.converted_bytes += bytes;
         let steps_end = mem::replace(&mut self.budget.steps_end, u64::MAX);
         let memory_end = mem::replace(&mut self.budget.memory_end, u64::MAX);
-        let (steps, kept_bytes) = (self.log().usage.steps, self.log().usage.kept_bytes);
+        let steps = self.log().usage.steps;
+        let kept_bytes = self.log().usage.kept_bytes;
         let result = self.with_temporary_memory(work);
         self.budget.steps_end = steps_end.saturating_add(self.log().usage.steps - steps);
         self.budget.memory_end = memory_end.saturating_add(self.log().usage.kept_bytes - kept_bytes);

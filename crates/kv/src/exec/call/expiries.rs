@@ -26,7 +26,8 @@ impl Call<'_, '_> {
             return Ok(self.revision_of(&head).0.saturating_mul(2));
         }
         self.spend(1)?;
-        let (reader, store_key) = (self.reader(), head_key(self.database(), key));
+        let reader = self.reader();
+        let store_key = head_key(self.database(), key);
         // The number must stay the same when the reaper removes the record of an expired key.
         let gone = Head::load_at(reader, &store_key, key)?.map(|head| self.revision_of(&head));
         Ok(Removal::load(reader, &store_key)?.0.max(gone.unwrap_or_default()).0.saturating_mul(2) | 1)

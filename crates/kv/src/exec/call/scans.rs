@@ -60,7 +60,9 @@ impl Call<'_, '_> {
     ) -> Result<(), Failure> {
         let goes_on = self.budget.scanned.is_some_and(|(last, end)| last == database && end <= from);
         let mut steps = if goes_on { CONTINUED_SCAN_STEPS } else { SCAN_STEPS };
-        let (steps_left, mut stopped, mut is_undecided) = (self.steps_left(), None, false);
+        let steps_left = self.steps_left();
+        let mut stopped = None;
+        let mut is_undecided = false;
         let own = self.placement().positions(database);
         scan_heads(
             self.reader(),

@@ -103,8 +103,8 @@ impl Call<'_, '_> {
             return self.use_slots(iter::once(slot));
         }
         self.budget.slots = SlotUse::Several;
-        let (name, other_way) =
-            (inner.spec().name, if covers_database { ", or use a pinned database" } else { "" });
+        let name = inner.spec().name;
+        let other_way = if covers_database { ", or use a pinned database" } else { "" };
         Ok(self.use_any_slot(CommandError::from(format!(
             "CROSSSLOT not executed: '{name}' applies to all shards, so send it outside of transactions and \
              scripts{other_way}"

@@ -56,7 +56,8 @@ impl Call<'_, '_> {
     /// chosen. A key larger than the limit goes even if it has changed. Returns whether it did.
     pub(crate) fn evict(&mut self, key: &[u8], revision: Revision) -> Result<bool, Failure> {
         let database = self.database();
-        let (quota, state) = (self.limits.quotas.of(database), self.log());
+        let quota = self.limits.quotas.of(database);
+        let state = self.log();
         let store_key = state.head_key(database, key);
         if !state.databases.owns(&store_key) {
             return Ok(false);

@@ -67,14 +67,16 @@ impl Excerpt {
         meter: &mut Meter,
         steps: &'t [Step],
     ) -> Result<Vec<Node<'t>>, Failure> {
-        let (root, steps) = (self.root(), &steps[self.place.document.depth()..]);
+        let root = self.root();
+        let steps = &steps[self.place.document.depth()..];
         let (Selection::Scattered(positions), [Step::Indexes(indexes), rest @ ..]) =
             (&self.place.selection, steps)
         else {
             return search(meter, root, steps);
         };
         meter.work(self.text.len())?;
-        let (elements, mut found) = (Vec::from_iter(root.children()), Vec::new());
+        let elements = Vec::from_iter(root.children());
+        let mut found = Vec::new();
         for at in indexes.iter().filter_map(|index| position(*index, self.place.document.len())) {
             if let Some(element) = positions.binary_search(&at).ok().and_then(|number| elements.get(number)) {
                 let matches = search(meter, *element, rest)?;
@@ -174,7 +176,8 @@ pub(crate) fn replace(
         call.store_json(text.len(), origin, |call, layout| document.leave_replacing(call, &text, layout))?;
         return save(call, opened, document);
     }
-    let (new, expiry) = (call.build_document(text.into(), origin)?, opened.expiry());
+    let new = call.build_document(text.into(), origin)?;
+    let expiry = opened.expiry();
     if document.has_pages() { call.replace_until(opened, new, expiry) } else { call.save(opened, new) }
 }
 

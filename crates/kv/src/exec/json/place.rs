@@ -86,7 +86,8 @@ impl Place {
 /// Returns the children that a step selects, including those that a slice's stride skips. `None`:
 /// that takes reading all of them.
 fn select(meter: &mut Meter, document: &Document, step: &Step) -> Result<Option<Selection>, Failure> {
-    let (len, is_nested) = (document.len(), document.layout().style != Style::Level1);
+    let len = document.len();
+    let is_nested = document.layout().style != Style::Level1;
     let mut found: Vec<usize> = Vec::new();
     match step {
         Step::Indexes(_) | Step::Slice(..) if is_nested && document.container() == Some(Type::Object) => {}

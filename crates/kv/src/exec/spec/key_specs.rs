@@ -161,7 +161,8 @@ impl Spec {
 
     /// Like [`Spec::key_flags`], for any arguments.
     fn widest_key_flags(&self) -> [KeyFlags; 2] {
-        let (change, access) = (self.change, KeyFlags::ACCESS);
+        let change = self.change;
+        let access = KeyFlags::ACCESS;
         match self.effect {
             _ if self.has(PUBSUB) => [KeyFlags::NOT_KEY; 2],
             Inspects | Publishes | Subscribes | SubscribesToPatterns => [KeyFlags::RO; 2],

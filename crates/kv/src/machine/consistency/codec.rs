@@ -132,7 +132,8 @@ fn read_pass(from: &mut Decoder) -> Result<Option<Pass>, DecodeError> {
     if !from.bool("has a pass")? {
         return Ok(None);
     }
-    let (began, ended) = (ClusterTime(from.varint()?), ClusterTime(from.varint()?));
+    let began = ClusterTime(from.varint()?);
+    let ended = ClusterTime(from.varint()?);
     Ok(Some(Pass {
         began,
         ended,

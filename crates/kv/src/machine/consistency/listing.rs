@@ -32,7 +32,9 @@ pub struct Page {
 ///
 /// Returns an error if the state can't be read.
 pub fn page(state: &dyn Reader, from: &[u8]) -> Result<Page, StoreError> {
-    let (mut page, mut bytes, mut result) = (Page::default(), 0, Ok(()));
+    let mut page = Page::default();
+    let mut bytes = 0;
+    let mut result = Ok(());
     state.scan(from, &[], &mut |key, record| {
         if bytes >= PAGE_BYTES {
             page.next = Some(key);
@@ -106,7 +108,8 @@ pub fn describe(state: &dyn Reader, store_key: &Bytes) -> Result<Option<(String,
         }
     };
     let expiry = head.expiry.map(|time| format!(", expires at {}", time.0)).unwrap_or_default();
-    let (database, key) = (database_of(store_key), user_key(store_key, &tail));
+    let database = database_of(store_key);
+    let key = user_key(store_key, &tail);
     Ok(Some((
         format!("database {database}, key \"{}\"", key.escape_ascii()),
         format!(

@@ -200,7 +200,9 @@ impl Sessions {
         if let Err(refusal) = client.authorize(write_id).and_then(|()| client.check_order(write_id)) {
             return refuse(refusal);
         }
-        let (user, before, mut changed) = (client.user(), client.replies(), false);
+        let user = client.user();
+        let before = client.replies();
+        let mut changed = false;
         let outcome = match client.judge(write_id.seq, write_id.ack) {
             Decision::Refused(refusal) => return refuse(refusal),
             Decision::Recorded(recorded) => Outcome::Reply(recorded.reply(state)?),
@@ -334,7 +336,8 @@ mod tests {
     }
 
     fn once(sessions: &mut Sessions, seq: u64, ack: u64) -> Outcome {
-        let (store, mut arena) = (MemStore::new(), Arena::default());
+        let store = MemStore::new();
+        let mut arena = Arena::default();
         let mut state = Overlay::new(&store, Index(0), Databases::default(), &mut arena);
         let write_id = WriteId {
             session: ID,

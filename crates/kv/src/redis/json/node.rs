@@ -192,7 +192,9 @@ pub(crate) fn label_len(member: &[u8]) -> usize {
 
 /// Finds the arrays and objects of more than `bytes_max` bytes, in the order of their starts.
 pub(crate) fn long_containers(text: &[u8], bytes_max: usize) -> Vec<Range<usize>> {
-    let (mut at, mut starts, mut found) = (0, Vec::new(), Vec::new());
+    let mut at = 0;
+    let mut starts = Vec::new();
+    let mut found = Vec::new();
     while at < text.len() && starts.len() <= DEPTH_MAX {
         match text[at] {
             b'"' => at += string_len(&text[at..]) - 1,
@@ -214,7 +216,9 @@ pub(crate) fn long_containers(text: &[u8], bytes_max: usize) -> Vec<Range<usize>
 
 #[inline]
 fn measure(text: &[u8]) -> (usize, usize) {
-    let (mut at, mut open, mut deepest) = (0, 0, 0);
+    let mut at = 0;
+    let mut open = 0;
+    let mut deepest = 0;
     while at < text.len() {
         match text[at] {
             b'"' => at += string_len(&text[at..]) - 1,

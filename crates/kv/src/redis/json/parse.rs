@@ -60,7 +60,8 @@ impl Printer {
         let members = &mut self.members[first..];
         members.sort_unstable_by_key(|(_, start)| *start);
         let ends = members[1..].iter().map(|(_, start)| *start).chain([self.out.len()]);
-        let (mut places, mut entries) = (BTreeMap::new(), Vec::new());
+        let mut places = BTreeMap::new();
+        let mut entries = Vec::new();
         for ((_, start), end) in members.iter().zip(ends) {
             let entry = &self.out[*start..end - 1];
             let place = *places.entry(&entry[..string_len(entry)]).or_insert(entries.len());
@@ -132,7 +133,8 @@ impl<'de> Visitor<'de> for &mut Printer {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
         self.out.push(b'{');
-        let (first, mut start) = (self.members.len(), self.out.len());
+        let first = self.members.len();
+        let mut start = self.out.len();
         while members.next_key_seed(&mut *self)?.is_some() {
             self.members.push((xxh3_64(&self.out[start..]), start));
             self.out.push(b':');

@@ -227,7 +227,8 @@ impl<'p> Parser<'p> {
     /// Reads a string in either kind of quotes. Only that quote and a backslash can be escaped.
     fn string(&mut self) -> Option<Vec<u8>> {
         let mut letters = self.rest.trim_start_matches(' ').chars();
-        let (mark, mut text) = (letters.next().filter(|mark| ['"', '\''].contains(mark))?, String::new());
+        let mark = letters.next().filter(|mark| ['"', '\''].contains(mark))?;
+        let mut text = String::new();
         loop {
             match letters.next()? {
                 '\\' => text.push(letters.next().filter(|escaped| [mark, '\\'].contains(escaped))?),

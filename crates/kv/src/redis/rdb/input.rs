@@ -65,7 +65,8 @@ pub trait Input {
             0xc1 => i32::from(i16::from_le_bytes(self.array()?)),
             0xc2 => i32::from_le_bytes(self.array()?),
             0xc3 => {
-                let (compressed_len, len) = (self.length()?, self.length()?);
+                let compressed_len = self.length()?;
+                let len = self.length()?;
                 let compressed = self.take(compressed_len)?;
                 if len > compressed_len * LZF_RATIO_MAX {
                     return Err(BAD_COMPRESSION.into());

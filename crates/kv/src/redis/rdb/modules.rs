@@ -78,7 +78,8 @@ pub(super) fn read_value<I: Input>(input: &mut I) -> Result<Part, I::Error> {
 pub fn json_payload(text: &[u8]) -> Vec<u8> {
     /// Precedes a length of 64 bits.
     const LONG: u8 = 0x81;
-    let (id, len) = (JSON_AS_TEXT.to_be_bytes(), (text.len() as u64).to_be_bytes());
+    let id = JSON_AS_TEXT.to_be_bytes();
+    let len = (text.len() as u64).to_be_bytes();
     let mut payload =
         [&[MODULE_VALUE, LONG][..], &id, &[MODULE_STRING, LONG], &len, text, &[MODULE_END]].concat();
     seal(&mut payload, Version::REDIS_8_8);

@@ -107,7 +107,8 @@ fn next_of_listpack(input: &mut Bytes) -> Result<Bytes, Malformed> {
     };
     // The element's length follows, with 7 bits in each byte. For some lengths, Redis 8.8 writes a
     // leading zero, and Valkey 9.1 doesn't.
-    let (len, mut stated) = ((before - input.len()) as u64, 0);
+    let len = (before - input.len()) as u64;
+    let mut stated = 0;
     for _ in 0..5 {
         stated = stated << 7 | u64::from(input.byte()? & 0x7f);
         if stated == len {

@@ -133,7 +133,8 @@ pub(super) fn read<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> 
     for _ in 0..input.length()? {
         read_entries(input, &mut texts_max, visit)?;
     }
-    let (len, last_id) = (input.length()?, read_id(input)?);
+    let len = input.length()?;
+    let last_id = read_id(input)?;
     // The first id is that of the first entry.
     let (_, max_deleted_id, entries_added) = match value_type {
         WITH_COUNTS.. => (read_id(input)?, read_id(input)?, input.length()?),
@@ -174,17 +175,20 @@ fn read_entries<I: Input>(input: &mut I, texts_max: &mut u64, visit: Visit<I>) -
 
 /// Reads a group. Its list of pending entries has no owners: each consumer lists its ids later.
 fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Result<(), I::Error> {
-    let (group, last_id) = (input.string()?, read_id(input)?);
+    let group = input.string()?;
+    let last_id = read_id(input)?;
     let entries_read = (value_type >= WITH_COUNTS).then(|| input.length()).transpose()?;
     visit(input, StreamPart::Group { name: group.clone(), last_id, entries_read })?;
-    let (mut pending, mut consumers) = (BTreeMap::new(), Vec::new());
+    let mut pending = BTreeMap::new();
+    let mut consumers = Vec::new();
     for _ in 0..input.length()? {
         input.on_allocate(ALLOCATED_BYTES)?;
         let id = u128::from_be_bytes(input.array()?);
         pending.insert(id, (u64::from_le_bytes(input.array()?), input.length()?, None::<u32>));
     }
     for number in 0..u32::try_from(input.length()?).map_err(|_| CORRUPT)? {
-        let (name, seen_ms) = (input.string()?, u64::from_le_bytes(input.array()?));
+        let name = input.string()?;
+        let seen_ms = u64::from_le_bytes(input.array()?);
         let active_ms =
             if value_type >= WITH_ACTIVITY { u64::from_le_bytes(input.array()?) } else { seen_ms };
         input.on_allocate(NAME_BYTES)?;
@@ -210,10 +214,13 @@ fn read_group<I: Input>(input: &mut I, value_type: u8, visit: Visit<I>) -> Resul
 }
 
 fn read_producers<I: Input>(input: &mut I, visit: Visit<I>) -> Result<(), I::Error> {
-    let (duration_s, ids_max) = (input.length()?, input.length()?);
-    let (mut producers, mut remembered) = (BTreeSet::new(), Vec::new());
+    let duration_s = input.length()?;
+    let ids_max = input.length()?;
+    let mut producers = BTreeSet::new();
+    let mut remembered = Vec::new();
     for _ in 0..input.length()? {
-        let (producer, first) = (input.string()?, remembered.len());
+        let producer = input.string()?;
+        let first = remembered.len();
         input.on_allocate(ALLOCATED_BYTES)?;
         if !producers.insert(producer.clone()) {
             return Err(CORRUPT.into());
@@ -224,7 +231,8 @@ fn read_producers<I: Input>(input: &mut I, visit: Visit<I>) -> Result<(), I::Err
         }
         remembered[first..].sort_by_key(|(_, _, id)| *id);
     }
-    let (added, duplicates) = (input.length()?, input.length()?);
+    let added = input.length()?;
+    let duplicates = input.length()?;
     visit(input, StreamPart::Idempotence { duration_s, ids_max, added, duplicates })?;
     let mut parts =
         remembered.into_iter().map(|(producer, name, id)| StreamPart::Remembered { producer, name, id });
@@ -334,8 +342,10 @@ impl Encoding for StreamPart {
     }
 
     fn read(from: &mut Decoder) -> Result<StreamPart, DecodeError> {
-        let (tag, ids) = (from.byte()?, from.list(16, |from| from.array().map(u128::from_be_bytes))?);
-        let (numbers, strings) = (from.list(1, Decoder::varint)?, from.list(1, Decoder::bytes)?);
+        let tag = from.byte()?;
+        let ids = from.list(16, |from| from.array().map(u128::from_be_bytes))?;
+        let numbers = from.list(1, Decoder::varint)?;
+        let strings = from.list(1, Decoder::bytes)?;
         Ok(match (tag, &ids[..], &numbers[..], &strings[..]) {
             (0, &[id], [], _) => StreamPart::Entry { id, fields: strings },
             (1, &[last_id, max_deleted_id], &[len, entries_added], []) => {
@@ -348,7 +358,8 @@ impl Encoding for StreamPart {
                 StreamPart::Consumer { group: group.clone(), name: name.clone(), seen_ms, active_ms }
             }
             (4, &[id], &[delivered_ms, deliveries], [group] | [group, _]) => {
-                let (group, consumer) = (group.clone(), strings.get(1).cloned());
+                let group = group.clone();
+                let consumer = strings.get(1).cloned();
                 StreamPart::Pending { group, consumer, id, delivered_ms, deliveries }
             }
             (5, [], &[duration_s, ids_max, added, duplicates], []) => {

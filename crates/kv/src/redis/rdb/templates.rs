@@ -33,7 +33,8 @@ pub(super) fn read_hash<I: Input>(
 ) -> Result<(), I::Error> {
     let (template, mut packed) = match value_type {
         PACKED_IN_PAYLOAD => {
-            let (template, mut values) = (read_inline(input)?, Packing::Listpack.read(input)?);
+            let template = read_inline(input)?;
+            let mut values = Packing::Listpack.read(input)?;
             // The id only has a meaning on the source.
             values.next(input)?;
             (Some(template), Some(values))
@@ -69,7 +70,8 @@ pub(super) fn read<I: Input>(input: &mut I) -> Result<Template, I::Error> {
 fn read_inline<I: Input>(input: &mut I) -> Result<Template, I::Error> {
     match input.length()? {
         0 => {
-            let (mut names, mut fields) = (Packing::Listpack.read(input)?, Vec::new());
+            let mut names = Packing::Listpack.read(input)?;
+            let mut fields = Vec::new();
             while !names.is_empty() {
                 input.on_allocate(FIELD_BYTES)?;
                 fields.push(names.next(input)?);

@@ -115,7 +115,8 @@ fn read_packed_scores<I: Input>(
 ) -> Result<(), I::Error> {
     let mut elements = packing.read(input)?;
     while !elements.is_empty() {
-        let (member, score) = (elements.next(input)?, elements.next(input)?);
+        let member = elements.next(input)?;
+        let score = elements.next(input)?;
         input.on_float(&score)?;
         visit(input, scored(member, parse_double(&score))?)?;
     }
@@ -168,7 +169,8 @@ fn redis_field<I: Input>(input: &mut I, earliest_ms: u64) -> Result<Part, I::Err
 
 /// Reads a field, and then its expiry or -1.
 fn valkey_field<I: Input>(input: &mut I) -> Result<Part, I::Error> {
-    let (field, value) = (input.string()?, input.string()?);
+    let field = input.string()?;
+    let value = input.string()?;
     let expiry_ms = match i64::from_le_bytes(input.array()?) {
         -1 => None,
         time_ms => Some(u64::try_from(time_ms).map_err(|_| BAD_EXPIRY)?),
@@ -177,7 +179,8 @@ fn valkey_field<I: Input>(input: &mut I) -> Result<Part, I::Error> {
 }
 
 fn skip_array<I: Input>(input: &mut I) -> Result<(), I::Error> {
-    let (len, has_cursor) = (input.length()?, input.length()? == 1);
+    let len = input.length()?;
+    let has_cursor = input.length()? == 1;
     if has_cursor {
         input.length()?;
     }

@@ -53,7 +53,8 @@ fn changing_the_cost_limit_keeps_the_compiled_scripts() {
 #[test]
 fn cached_and_new_scripts_hit_the_cost_limit_at_the_same_point() {
     let text = "local x = {1, 2, 3} ".repeat(100);
-    let (mut new, mut used) = (Interpreter::new(), Interpreter::new());
+    let mut new = Interpreter::new();
+    let mut used = Interpreter::new();
     used.compile(text.as_bytes(), Bounds::default()).expect("a script");
     let cost = used.cost();
     for cost_max in [0, cost / 2, cost - 1, cost, cost + 1] {
@@ -72,7 +73,8 @@ fn the_collection_after_loading_does_not_stop_a_function() {
         do local names = {} for i = 1, 2000 do names[i] = 'field' .. i end end
         redis.register_function('main', function() return 1 end)";
     for metering in [Metering::Level1, Metering::Level2] {
-        let (mut warm, ample) = (Interpreter::new(), Bounds { metering, ..Bounds::default() });
+        let mut warm = Interpreter::new();
+        let ample = Bounds { metering, ..Bounds::default() };
         let expected = call(&mut warm, text, &[], ample);
         assert_eq!(expected.result, Ok(Value::Integer(1)));
         let exact = Bounds { cost_max: warm.cost(), ..ample };
@@ -197,7 +199,8 @@ fn load(lua: &mut Interpreter, text: &[u8], bounds: Bounds) -> (Vec<u8>, u64) {
 }
 
 fn call(lua: &mut Interpreter, text: &[u8], arguments: &[String], bounds: Bounds) -> Outcome {
-    let (script, mut host) = (Script { text, keys: &[], arguments, seed: 1 }, Recorder(Vec::new()));
+    let script = Script { text, keys: &[], arguments, seed: 1 };
+    let mut host = Recorder(Vec::new());
     let result = match text.starts_with(b"#!") {
         true => lua.run_function("main", &script, bounds, &mut host),
         false => lua.run(&script, bounds, &mut host),

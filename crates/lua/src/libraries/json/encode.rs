@@ -195,7 +195,8 @@ fn needs_escape(byte: u8) -> bool {
 /// Returns the length of the table on top of the stack if all its keys are positive integers.
 /// Returns `None` if the table must be written as an object.
 fn array_length(frame: &mut Frame<'_>, settings: &Settings) -> Result<Option<i32>, Error> {
-    let (mut max, mut count) = (0, 0_i32);
+    let mut max = 0;
+    let mut count = 0_i32;
     frame.push_nil()?;
     while frame.next(-2)? {
         frame.run.charge(1)?;

@@ -118,7 +118,9 @@ fn write_table(frame: &mut Frame<'_>, packed: &mut Output<'_>, depth: usize) -> 
 /// Returns whether the keys of the table on top of the stack are 1, 2, 3 and so on, and the number
 /// of its pairs.
 fn count_pairs(frame: &mut Frame<'_>) -> Result<(bool, usize), Error> {
-    let (mut count, mut max, mut is_array) = (0, 0.0, true);
+    let mut count = 0;
+    let mut max = 0.0;
+    let mut is_array = true;
     frame.push_nil()?;
     while frame.next(-2)? {
         frame.run.charge(1)?;

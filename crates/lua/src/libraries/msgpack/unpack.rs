@@ -13,7 +13,8 @@ pub(super) fn unpack_one(frame: &mut Frame<'_>) -> Returned {
 }
 
 pub(super) fn unpack_limit(frame: &mut Frame<'_>) -> Returned {
-    let (limit, offset) = (frame.integer(2)?, frame.integer_or(3, 0)?);
+    let limit = frame.integer(2)?;
+    let offset = frame.integer_or(3, 0)?;
     unpack_from(frame, limit, offset)
 }
 

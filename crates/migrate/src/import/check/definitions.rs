@@ -63,7 +63,9 @@ struct Decoder<'a> {
 
 impl Decoder<'_> {
     fn index(&mut self) -> Option<Vec<Words>> {
-        let (name, flags, fields) = (self.name()?, self.number()?, self.list(Self::field)?);
+        let name = self.name()?;
+        let flags = self.number()?;
+        let fields = self.list(Self::field)?;
         let mut create = on_key("FT.CREATE", &name, &[b"ON", &self.name()?]);
         create.extend(counted("PREFIX", self.list(Self::name)?));
         for option in ["FILTER", "LANGUAGE_FIELD", "SCORE_FIELD", "PAYLOAD_FIELD"] {
@@ -93,7 +95,9 @@ impl Decoder<'_> {
     fn field(&mut self) -> Option<Words> {
         let name = self.name()?;
         let mut field = if self.number()? == 0 { vec![name] } else { vec![self.name()?, "AS".into(), name] };
-        let (kind, flags, _sort_position) = (self.number()?, self.number()?, self.number()?);
+        let kind = self.number()?;
+        let flags = self.number()?;
+        let _sort_position = self.number()?;
         match kind {
             0x1 => {
                 self.skip(1)?;
@@ -134,8 +138,9 @@ impl Decoder<'_> {
             (3, _) => ("SVS-VAMANA", 7),
             _ => return None,
         };
-        let (element, dimensions, metric) =
-            (self.choice(VECTOR_TYPES)?, self.number()?.to_string(), self.choice(METRICS)?);
+        let element = self.choice(VECTOR_TYPES)?;
+        let dimensions = self.number()?.to_string();
+        let metric = self.choice(METRICS)?;
         self.skip(tuning_items)?;
         Some(words(&["VECTOR", name, "6", "TYPE", element, "DIM", &dimensions, "DISTANCE_METRIC", metric]))
     }

@@ -75,7 +75,8 @@ impl Checker<'_> {
         let Ok(mut imported) = self.dry_run.with_key(operations, self.limits) else { return };
         for index in imported.indexes() {
             if let Some((key, reason)) = index.last_failure {
-                let (key, name) = (quoted(&key), quoted(&index.name));
+                let key = quoted(&key);
+                let name = quoted(&index.name);
                 self.lose(format_args!("{key} will be stored, but left out of index {name}: {reason}"));
             }
         }

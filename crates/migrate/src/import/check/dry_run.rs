@@ -64,7 +64,8 @@ impl DryRun {
         let database = Database::new(database as u8).expect("the translator has checked the database");
         let command = Command::parse(database, words)?;
         self.requests += 1;
-        let (session, seq) = (self.session, Seq(self.requests));
+        let session = self.session;
+        let seq = Seq(self.requests);
         match apply(
             &mut self.machine,
             Proposal::Server {

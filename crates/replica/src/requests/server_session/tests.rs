@@ -76,7 +76,8 @@ fn after_a_gap_all_writes_are_proposed_again_once() {
 
 #[test]
 fn skipped_writes_cost_a_few_proposals_each() {
-    let (mut session, mut proposals) = (session_with(1_000), 0);
+    let mut session = session_with(1_000);
+    let mut proposals = 0;
     while let entry @ [(executed, ..), skipped @ ..] = &propose(&mut session, 0)[..] {
         proposals += entry.len();
         on_outcome(&mut session, *executed, reply(), 0);
@@ -133,7 +134,8 @@ fn keepalives_do_not_postpone_a_retry() {
 
 #[test]
 fn a_write_that_timed_out_is_acknowledged_so_that_it_never_runs() {
-    let (mut session, mut answers) = (session_with(2), Vec::new());
+    let mut session = session_with(2);
+    let mut answers = Vec::new();
     propose(&mut session, 0);
     session.give_up(GiveUp::TimedOut { now: 100 }, &mut answers);
     assert_eq!(answers, [(Ticket(1), Answer::Unknown(Unknown::TimedOut))]);
@@ -143,7 +145,8 @@ fn a_write_that_timed_out_is_acknowledged_so_that_it_never_runs() {
 
 #[test]
 fn a_request_ends_at_its_deadline_before_older_ones() {
-    let (mut session, mut answers) = (session_with(1), Vec::new());
+    let mut session = session_with(1);
+    let mut answers = Vec::new();
     session.push(Ticket(2), Sender::default(), None, Guard::None, Command::get("k"), 50);
     push(&mut session, 3);
     propose(&mut session, 0);

@@ -70,8 +70,9 @@ impl Browser {
     }
 
     fn cookie(&self, token: &str, time: Duration) -> HeaderValue {
-        let (name, seconds, secure) =
-            (self.cookie_name(), time.as_secs(), if self.has_tls { "; Secure" } else { "" });
+        let name = self.cookie_name();
+        let seconds = time.as_secs();
+        let secure = if self.has_tls { "; Secure" } else { "" };
         let cookie =
             format!("{name}={token}; Max-Age={seconds}; Path=/api; HttpOnly; SameSite=Strict{secure}");
         cookie.try_into().expect("the text is ASCII")
@@ -142,7 +143,8 @@ impl Sessions {
         browser: Browser,
         service: &Service,
     ) -> Result<HeaderValue, Refusal> {
-        let (users, password) = (service.users(), hash_password(login.password.as_bytes()));
+        let users = service.users();
+        let password = hash_password(login.password.as_bytes());
         let user = users.get(login.user.as_bytes());
         let Some(user) = user.filter(|user| accepts(user, &password, browser, &service.settings)) else {
             service.access_log.on_refused_console_login(login.user.as_bytes(), browser.address, service);
@@ -189,7 +191,8 @@ impl Sessions {
         browser: Browser,
         service: &Service,
     ) -> Result<Arc<User>, Refusal> {
-        let (users, settings) = (service.users(), &service.settings);
+        let users = service.users();
+        let settings = &service.settings;
         let logged_in = self.find(browser.token(headers), Instant::now()).and_then(|(id, password)| {
             users.get(&id.name).filter(|user| user.id() == id && accepts(user, &password, browser, settings))
         });
@@ -258,7 +261,8 @@ mod tests {
 
     #[test]
     fn remote_clients_need_tls_unless_the_operator_opts_out() {
-        let (local, remote) = (browser([127, 0, 0, 1]), browser([10, 0, 0, 9]));
+        let local = browser([127, 0, 0, 1]);
+        let remote = browser([10, 0, 0, 9]);
         let browsers = [local, remote, Browser { has_tls: true, ..remote }];
         let admitted =
             |settings: Settings| browsers.map(|browser| browser.check_transport(&settings, false).is_ok());
@@ -272,7 +276,8 @@ mod tests {
 
     #[test]
     fn remote_clients_cannot_log_in_as_a_passwordless_user() {
-        let (users, any) = (Users::default(), hash_password(b"any"));
+        let users = Users::default();
+        let any = hash_password(b"any");
         let logs_in = |ip, settings| accepts(users.default_user(), &any, browser(ip), &settings);
         assert!(logs_in([127, 0, 0, 1], settings()));
         assert!(!logs_in([10, 0, 0, 9], Settings { admin_login_without_tls: true, ..settings() }));
@@ -281,7 +286,8 @@ mod tests {
 
     #[test]
     fn many_logins_do_not_evict_another_users_session() {
-        let (sessions, now) = (Sessions::default(), Instant::now());
+        let sessions = Sessions::default();
+        let now = Instant::now();
         let token = |number: usize| hash_password(&number.to_le_bytes());
         for number in 0..=2 * SESSIONS_MAX {
             let user = User::new(if number == 0 { "ada" } else { "script" }.into()).id();
@@ -297,7 +303,8 @@ mod tests {
 
     #[test]
     fn sessions_are_bounded_in_number_and_time() {
-        let (sessions, now) = (Sessions::default(), Instant::now());
+        let sessions = Sessions::default();
+        let now = Instant::now();
         let token = |number: usize| hash_password(&number.to_le_bytes());
         for number in 0..=SESSIONS_MAX {
             let user = Users::default().default_user().id();

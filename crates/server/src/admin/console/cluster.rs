@@ -156,7 +156,8 @@ pub(super) async fn configuration(service: &Service, user: &User) -> Json {
     // Without a leader, the page must show the other parts.
     let import = timeout(IMPORT_TIMEOUT, keys::last_import(&service.core, user)).await.ok().flatten();
     let may = |words: &[&'static str]| require(user, words).is_ok();
-    let (limits, users) = (service.core.limits(), service.users());
+    let limits = service.core.limits();
+    let users = service.users();
     let setting = |setting: Setting| {
         let [value, default] = [limits, Limits::DEFAULT].map(|limits| setting.format(limits.get(setting)));
         json!({ "name": setting.name(), "value": value, "default": default, "help": setting.help() })

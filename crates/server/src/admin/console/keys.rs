@@ -70,7 +70,8 @@ impl<'a> Browser<'a> {
         let pattern: Bytes = literal.chain([b'*']).collect();
         let readable = permissions::readable_patterns(self.user);
         let mut cursor = self.cursor.clone().unwrap_or_else(|| "0".into());
-        let (mut keys, mut scanned) = (Vec::new(), 0);
+        let mut keys = Vec::new();
+        let mut scanned = 0;
         for _ in 0..SCANS_MAX {
             // The more keys were skipped so far, the more are needed to fill the page.
             let count = ((PAGE_LEN - keys.len()) * (scanned + 1) / (keys.len() + 1)).min(SCAN_COUNT_MAX);
@@ -81,7 +82,8 @@ impl<'a> Browser<'a> {
                 .into_iter()
                 .filter_map(|key| if let Reply::Bytes(key) = key { Some(key) } else { None });
             keys.extend(found.filter(|key| readable.iter().any(|pattern| matches(pattern, key))));
-            (cursor, scanned) = (next, scanned + count);
+            cursor = next;
+            scanned += count;
             if cursor == "0" || keys.len() >= PAGE_LEN {
                 break;
             }
@@ -167,7 +169,8 @@ impl<'a> Browser<'a> {
         let mut first = start;
         // Only an array has slices.
         if text == "[]" {
-            (text, first) = (self.json_at(".").await?, 0);
+            text = self.json_at(".").await?;
+            first = 0;
         }
         let row = |path: String, node: Node| {
             Reply::Array(vec![Reply::Bytes(path.into()), Reply::Bytes(Bytes::copy_from_slice(node.text()))])

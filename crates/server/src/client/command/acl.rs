@@ -85,8 +85,10 @@ fn get_user(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
 }
 
 fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
-    let (name, rules) = (&words[2], &words[3..]);
-    let (users, level) = (service.users(), service.level());
+    let name = &words[2];
+    let rules = &words[3..];
+    let users = service.users();
+    let level = service.level();
     if service.settings.password.is_some() && !users.has_default_record() {
         let text =
             "TRYAGAIN not executed: the default user's initial password is still being stored; try again";
@@ -111,7 +113,8 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
              data without a password. To allow that, start all servers with --insecure";
         return Err(Reject::Other(text.to_string()));
     }
-    let (name, rules) = (name.clone(), rules.iter().map(hash_passwords).collect());
+    let name = name.clone();
+    let rules = rules.iter().map(hash_passwords).collect();
     Ok(change_users(UserChange::Set { name, rules }, state))
 }
 

@@ -169,7 +169,8 @@ fn doctor(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Act
 }
 
 fn slow(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    let (service, user) = (state.service.clone(), state.user.clone().ok_or(Reject::NoAuth)?);
+    let service = state.service.clone();
+    let user = state.user.clone().ok_or(Reject::NoAuth)?;
     Ok(later(async move { to_reply(&service.slow_requests(&user).await) }))
 }
 
@@ -224,7 +225,8 @@ fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result
     if !state.is_authenticated() {
         return Err(Reject::NoAuth);
     }
-    let (topology, leader) = (service.topology(), service.core.status().replica.leader);
+    let topology = service.topology();
+    let leader = service.core.status().replica.leader;
     let mut shards = Shards { own: topology.members.slots.shard(), ..Shards::default() };
     let mut own: Vec<_> = topology.members.iter().filter(|(_, member)| member.takes_clients()).collect();
     own.sort_by_key(|(node, _)| (Some(*node) != leader, *node != service.settings.node));
@@ -277,7 +279,8 @@ fn split(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Res
 
 /// Returns a list containing this server's client address, or an empty list if it isn't ready.
 fn ready(_: &[Bytes], _: Option<&mut ConnectionState>, service: &Service) -> Result<Reply, Reject> {
-    let (status, members) = (service.core.status(), service.core.members());
+    let status = service.core.status();
+    let members = service.core.members();
     let is_ready = !status.is_draining && service.core.notices().borrow().outage.is_none();
     let own = members.get(service.settings.node).filter(|own| is_ready && own.takes_clients());
     let address = own.map(|own| own.addresses.client.clone());

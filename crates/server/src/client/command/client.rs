@@ -146,8 +146,12 @@ fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
         });
     }
     let (pairs, rest) = words[2..].as_chunks();
-    let (mut id, mut address, mut local_address) = (None, None, None);
-    let (mut kind, mut user, mut skips_caller) = (None, None, true);
+    let mut id = None;
+    let mut address = None;
+    let mut local_address = None;
+    let mut kind = None;
+    let mut user = None;
+    let mut skips_caller = true;
     let mut age_min = Duration::ZERO;
     for [option, value] in pairs {
         match &*text(option) {

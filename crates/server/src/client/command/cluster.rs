@@ -89,7 +89,8 @@ fn all_shards(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, 
 /// Returns the shard map for a cluster client. Such a client hashes keys to slots itself, so it
 /// would be redirected forever in a pinned database.
 fn map_for_client(state: &ConnectionState, service: &Service) -> Result<Vec<Shard>, Reject> {
-    let (shards, database) = (all_shards(state, service)?, state.database);
+    let shards = all_shards(state, service)?;
+    let database = state.database;
     if service.core.pins().get(database.number()).is_some() {
         let error = format!(
             "ERR database {database} is pinned to one shard, so a cluster client can't use it: connect a plain \
@@ -102,7 +103,8 @@ fn map_for_client(state: &ConnectionState, service: &Service) -> Result<Vec<Shar
 
 /// Returns the master of this server's shard, and then its replicas.
 fn own_nodes(members: &Members, state: &ConnectionState, service: &Service) -> Vec<Node> {
-    let (replica, own) = (service.core.status().replica, service.settings.node);
+    let replica = service.core.status().replica;
+    let own = service.settings.node;
     let is_listed = |(node, member): &(NodeId, &Member)| match *node == own {
         true => !member.addresses.client.is_empty(),
         // A suspect may refuse the reads that clients send to replicas.
@@ -173,7 +175,8 @@ fn bounds(slots: SlotRange) -> Vec<Reply> {
 }
 
 fn nodes(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
-    let (epoch, mut text) = (service.core.status().replica.term, String::new());
+    let epoch = service.core.status().replica.term;
+    let mut text = String::new();
     for Shard { slots, nodes } in map_for_client(state, service)? {
         for (at, Node { id, host, port, is_own }) in nodes.iter().enumerate() {
             let own = if *is_own { "myself," } else { "" };

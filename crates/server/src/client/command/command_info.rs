@@ -141,7 +141,8 @@ fn get_keys_and_flags(words: &[Bytes], _: &mut ConnectionState, service: &Servic
 /// Returns the keys that a request names, with their flags.
 fn keys(words: &[Bytes], level: FeatureLevel) -> Result<Vec<(Bytes, KeyFlags)>, Reject> {
     let refuse = |text: &str| Err(Reject::Other(format!("ERR {text}")));
-    let (name, args) = (&words[0], &words[1..]);
+    let name = &words[0];
+    let args = &words[1..];
     let found = find(name, level).and_then(|spec| match args.first() {
         Some(own) if subcommands(spec).next().is_some() => find(&[&name[..], b"|", own].concat(), level),
         _ => Some(spec),

@@ -67,7 +67,8 @@ fn ping_in_turn(
     if !is_changing(state) {
         return Ok(Action::Reply(reply));
     }
-    let (arguments, bytes) = (copies(arguments), reply.bytes() as usize);
+    let arguments = copies(arguments);
+    let bytes = reply.bytes() as usize;
     let task = Task::in_turn(move |state: &mut ConnectionState, _| {
         let service = state.service.clone();
         Progress::Replies(vec![ping(&arguments, state, &service).unwrap_or_else(reply::error)])
@@ -183,7 +184,8 @@ fn try_hello(arguments: &[Bytes], state: &mut ConnectionState, service: &Service
         }
     };
     let mut options = arguments.get(2..).unwrap_or_default();
-    let (mut login, mut name) = (None, None);
+    let mut login = None;
+    let mut name = None;
     while let [option, rest @ ..] = options {
         options = match (text(option).as_str(), rest) {
             ("auth", [user, password, rest @ ..]) => {

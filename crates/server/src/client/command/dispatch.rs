@@ -149,7 +149,8 @@ fn start(
             if service.members.are_needed() =>
         {
             let own = execute(words, Some(state), service)?;
-            let (members, words) = (service.members.clone(), copies(words));
+            let members = service.members.clone();
+            let words = copies(words);
             // A proxy must get the reply before its own timeout.
             let patience = matches!(command.handler, Handler::AllPatiently(..))
                 .then(|| service.settings.request_timeout / 2);

@@ -17,7 +17,8 @@ const SHORT_PATIENCE: Duration = Duration::from_millis(1400);
 #[cold]
 pub(super) fn extend(action: &mut Action, state: &ConnectionState) {
     let request = action.request().expect("the caller has seen it").clone();
-    let (service, own) = (state.service.clone(), mem::replace(action, Action::Queued));
+    let service = state.service.clone();
+    let own = mem::replace(action, Action::Queued);
     *action = if can_forward(&request) && !service.core.members().owns_metadata() {
         // A server without a quorum may not know that the client has lost its permissions.
         own.with_answer_hook(Request::Plain(Command::barrier()), async move |probed| match probed {

@@ -47,7 +47,8 @@ fn close(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Ac
 
 fn once(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
     let session = SessionId(integer(&words[1])?);
-    let (seq, ack) = (Seq(integer(&words[2])?), Seq(integer(&words[3])?));
+    let seq = Seq(integer(&words[2])?);
+    let ack = Seq(integer(&words[3])?);
     let command = state.permit(Command::parse(state.database, &words[4..])?)?;
     Ok(Action::Request(Request::once(state.principal()?, session, seq, ack, command)))
 }

@@ -56,7 +56,8 @@ pub(super) fn check_channels(
     names: &[Bytes],
     service: &Service,
 ) -> Result<(), Reject> {
-    let (command, limits) = (Command::check_channels(names), service.limits());
+    let command = Command::check_channels(names);
+    let limits = service.limits();
     count_slots(request, &command, &limits, service);
     if limits.cluster_mode == ClusterMode::Strict && names_several_slots(&command, service) {
         return Err(CommandError::CROSS_SLOT.into());

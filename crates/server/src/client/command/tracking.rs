@@ -24,7 +24,8 @@ const PROBE_PAUSE: Duration = Duration::from_millis(500);
 /// A server stays in service as long as it hears from the leader, even if it receives no entries or
 /// lags far behind. In that state it can't tell which keys have changed.
 pub(crate) async fn expire_caches(service: Arc<Service>) {
-    let (trackers, mut fresh_at) = (service.core.trackers(), Instant::now());
+    let trackers = service.core.trackers();
+    let mut fresh_at = Instant::now();
     loop {
         sleep(PROBE_PAUSE).await;
         let asked_at = Instant::now();
@@ -81,7 +82,8 @@ pub(super) fn switch_queued(
 }
 
 fn set(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<(), Reject> {
-    let (mut options, mut rest) = (Options::default(), words[3..].iter());
+    let mut options = Options::default();
+    let mut rest = words[3..].iter();
     while let Some(option) = rest.next() {
         match &*text(option) {
             "bcast" => options.is_broadcast = true,

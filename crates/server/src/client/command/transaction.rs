@@ -86,7 +86,8 @@ pub(super) fn queue(
     state: &mut ConnectionState,
     service: &Service,
 ) -> Option<Result<Action, Reject>> {
-    let (queue, user) = (state.transaction.queue.as_mut()?, state.user.as_ref()?);
+    let queue = state.transaction.queue.as_mut()?;
+    let user = state.user.as_ref()?;
     let is_executed = find_server_command(&words[0]).is_some_and(|found| found.spec.has(NOT_QUEUED));
     // A wrong number of arguments breaks the transaction, even for commands that aren't queued,
     // such as `WATCH`.
@@ -119,7 +120,8 @@ fn exec(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Act
 
 /// Answers a queued command that isn't in the transaction's batch, such as `SELECT`.
 fn answer_queued(state: &mut ConnectionState, words: &[Bytes], read: Option<Reply>) -> Reply {
-    let (exec, service) = (state.command, state.service.clone());
+    let exec = state.command;
+    let service = state.service.clone();
     let reply = resolve(words).and_then(|command| {
         state.command = &command.spec;
         let checked = state.check(&command.spec, &words[1..]);

@@ -113,7 +113,8 @@ pub(super) async fn catch_up(core: &CoreHandle) -> Result<(), Reply> {
 
 /// Pins a view of the state, and starts to read it. On failure, returns the text of the reply.
 async fn begin(service: &Service) -> Result<(Index, Option<ShardOrigin>, Receiver<Block>), String> {
-    let (pin, runtime) = (service.pin_view.clone(), Handle::current());
+    let pin = service.pin_view.clone();
+    let runtime = Handle::current();
     // Dropping the view may delete files, so only threads that may wait for a disk own the view.
     let begun =
         spawn_blocking(move || pin().map(|(index, shard, view)| (index, shard, read_ahead(&runtime, view))))

@@ -48,7 +48,9 @@ impl Connection<'_> {
         mut writer: impl AsyncWrite + Unpin,
         stop: watch::Receiver<bool>,
     ) -> io::Result<()> {
-        let (exit, service, reactor) = (self.host.state.exit, self.host.service, &self.host.core.reactor);
+        let exit = self.host.state.exit;
+        let service = self.host.service;
+        let reactor = &self.host.core.reactor;
         let shut_down = async {
             match exit {
                 Some(Exit::Shutdown | Exit::Streams) => return Ok(()),

@@ -54,7 +54,8 @@ impl Host for ServerHost<'_> {
     }
 
     fn submit(&mut self, number: u32, request: Request) {
-        let (admission, throttle) = (&self.service.admission, self.service.core.throttle());
+        let admission = &self.service.admission;
+        let throttle = self.service.core.throttle();
         let Some(bytes) = Admission::bytes_needed(&request) else {
             // A small write may be part of a chain, so the delay comes after it.
             if throttle.applies_to(&request) {
@@ -68,7 +69,8 @@ impl Host for ServerHost<'_> {
             return self.core.add(number, request, Some(permit));
         }
         // The delay comes last, because the writes ahead of this one may trigger the throttle.
-        let (permit, delay) = (admission.admit(bytes), throttle.delay(&request));
+        let permit = admission.admit(bytes);
+        let delay = throttle.delay(&request);
         let permit = Box::pin(async {
             let permit = permit.await?;
             delay.await;
@@ -104,7 +106,8 @@ impl Host for ServerHost<'_> {
 
     fn tracking(&mut self) -> (&mut Tracking, Recipient) {
         let state = &mut self.state;
-        let (is_subscriber, is_proxied) = (is_subscriber(state), state.proxy.is_some());
+        let is_subscriber = is_subscriber(state);
+        let is_proxied = state.proxy.is_some();
         (&mut state.tracking, Recipient { protocol: state.protocol, is_subscriber, is_proxied })
     }
 
@@ -129,7 +132,8 @@ impl Host for ServerHost<'_> {
     }
 
     fn encode_messages(&mut self, waker: &Waker, portion: Portion) -> Result<(), &'static str> {
-        let (state, output) = (&mut self.state, &mut self.output);
+        let state = &mut self.state;
+        let output = &mut self.output;
         if let Some(subscription) = &mut state.subscription {
             match &mut state.proxy {
                 None => pubsub::encode_messages(subscription, waker, state.protocol, portion, output)?,

@@ -59,7 +59,8 @@ impl Input {
 
     /// Sets the limits of the requests that are parsed from now on.
     pub(crate) fn set_limits(&mut self, limits: Limits, authenticated: bool) {
-        (self.limits, self.is_authenticated) = (limits, authenticated);
+        self.limits = limits;
+        self.is_authenticated = authenticated;
         let mut limits = request_limits(&limits, authenticated);
         limits.arguments_max += if self.has_envelopes { ENVELOPE_WORDS_MAX } else { 0 };
         self.parser.set_limits(limits);
@@ -119,7 +120,8 @@ impl Input {
         {
             self.buffer = BytesMut::new();
         }
-        let (len, capacity) = (self.buffer.len(), self.buffer.capacity());
+        let len = self.buffer.len();
+        let capacity = self.buffer.capacity();
         // An upload fills its buffer before it asks for more.
         if capacity - len < self.read_bytes / 2 && (len == capacity || !self.is_uploading()) {
             self.buffer.reserve(self.read_bytes);

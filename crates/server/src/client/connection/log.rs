@@ -107,7 +107,8 @@ async fn last_stamped(service: &Service, mut index: Index) -> Index {
 
 /// Returns this shard's origin and its parent. All shards between the two were split off later.
 fn split_of(members: &Members) -> Option<(Origin, ShardId)> {
-    let (own, origin) = (members.slots.shard(), members.origin());
+    let own = members.slots.shard();
+    let origin = members.origin();
     let older = members.shards().filter(|shard| shard.id < own && shard.origin.cut < origin.cut);
     Some((origin, older.map(|shard| shard.id).max()?))
 }

@@ -170,7 +170,8 @@ mod tests {
         let strings = [0, 10, OWN_PIECE_BYTES_MIN, 1, 3 * OWN_PIECE_BYTES_MIN];
         let strings = strings.map(|bytes| Reply::Bytes(vec![b'x'; bytes].into()));
         let reply = Reply::Array(strings.iter().cycle().take(200).cloned().collect());
-        let (mut output, mut expected) = (Output::default(), BytesMut::new());
+        let mut output = Output::default();
+        let mut expected = BytesMut::new();
         encode(&reply, Protocol::Resp2, &mut output);
         encode(&reply, Protocol::Resp2, &mut expected);
         assert_eq!(output.len(), expected.len());
@@ -191,7 +192,8 @@ mod tests {
 
     #[test]
     fn a_large_reply_of_medium_strings_is_not_copied() {
-        let (mut output, job) = (Output::default(), Bytes::from(vec![0; 1_000]));
+        let mut output = Output::default();
+        let job = Bytes::from(vec![0; 1_000]);
         (0..10_000).for_each(|_| output.string(&job));
         let shared = output.pieces.iter().filter(|piece| piece.as_ptr() == job.as_ptr()).count();
         assert!(shared > 8_000 && output.len() == 10_000_000, "{shared}");

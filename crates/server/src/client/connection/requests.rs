@@ -45,7 +45,9 @@ impl Connection<'_> {
             // A delay would outlast the refusal, and the rest of the pipeline would then run.
             self.host.delay = None;
         }
-        let (had_task, mut commands, mut is_over) = (self.machine.has_task(), 0, false);
+        let had_task = self.machine.has_task();
+        let mut commands = 0;
+        let mut is_over = false;
         let next = loop {
             // The time slice may have begun before the request was sent, so a timeout that counted
             // from then could pass too early.
@@ -123,7 +125,8 @@ impl Connection<'_> {
 
     fn on_request(&mut self, parsed: Parsed, now: Instant) {
         let is_copied = self.waits_long(now);
-        let (machine, host) = (&mut self.machine, &mut self.host);
+        let machine = &mut self.machine;
+        let host = &mut self.host;
         let words = match parsed {
             Parsed::Request(words) => words,
             Parsed::TooLarge { .. } if !host.state.is_authenticated() => {
@@ -140,7 +143,8 @@ impl Connection<'_> {
             return machine.close();
         }
         let mut words = if is_copied { copies(&words) } else { words };
-        let (service, limits) = (host.service, &self.input.limits);
+        let service = host.service;
+        let limits = &self.input.limits;
         let (action, spec) =
             command::interpret(&mut words, &mut host.state, service, |action| check(action, service, limits));
         if limits.cluster_mode != ClusterMode::No
@@ -258,7 +262,8 @@ impl Connection<'_> {
 
     /// Reports the connection's memory to the limit for all clients. Call this before any wait.
     pub(super) fn count_memory(&mut self, next: Next) {
-        let (bytes, output) = (self.bytes(), self.own_output_bytes());
+        let bytes = self.bytes();
+        let output = self.own_output_bytes();
         let replies = self.machine.reply_bytes() + output;
         self.large_reply_bytes = self.large_reply_bytes.min(replies);
         let small_output = output.saturating_sub(self.large_reply_bytes);

@@ -56,7 +56,8 @@ impl Signals {
     }
 
     fn poll(&mut self) -> Vec<Signal> {
-        let (mut context, mut signals) = (Context::from_waker(&self.waker), Vec::new());
+        let mut context = Context::from_waker(&self.waker);
+        let mut signals = Vec::new();
         self.futures.retain_mut(|future| {
             let Poll::Ready(signal) = future.as_mut().poll(&mut context) else { return true };
             signals.push(signal);

@@ -150,10 +150,13 @@ fn move_socket(stream: &mut TcpStream, reactor: &Reactor) -> io::Result<()> {
 impl Origin {
     /// Serves streams until the proxy leaves, or the last one has ended after the server's stop.
     async fn serve(self: Arc<Origin>, (reader, writer): Socket) -> io::Result<()> {
-        let (streams, mut tasks) = (Streams::new(Side::Server), JoinSet::new());
+        let streams = Streams::new(Side::Server);
+        let mut tasks = JoinSet::new();
         let mut transport = Transport::new(streams.clone(), reader, writer);
-        let (mut review_at, mut is_stalled) = (Instant::now() + REVIEW_INTERVAL, false);
-        let (mut counted_bytes, mut reviewed_bytes) = (0, 0);
+        let mut review_at = Instant::now() + REVIEW_INTERVAL;
+        let mut is_stalled = false;
+        let mut counted_bytes = 0;
+        let mut reviewed_bytes = 0;
         let mut memory = self.service.core.memory().open();
         loop {
             let uses_too_much = memory.evicted();

@@ -11,7 +11,8 @@ use crate::core::{Inbox, admission::Admission};
 async fn a_write_that_is_never_submitted_frees_its_permit() {
     let (inbox, _events) = Inbox::new(0);
     let core = CoreHandle::new(vec![Reactor::start(Handle::current(), inbox)]);
-    let (mut handle, admission) = (core.connect(), Admission::new(1, Duration::MAX));
+    let mut handle = core.connect();
+    let admission = Admission::new(1, Duration::MAX);
     let add = |handle: &mut ClientHandle| {
         let permit = admission.try_admit(1).expect("the permit is free");
         handle.add(7, Request::Plain(Command::set("k", "v")), Some(permit));

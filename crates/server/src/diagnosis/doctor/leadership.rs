@@ -43,7 +43,8 @@ pub(super) fn no_leader(case: &Case) -> Vec<Problem> {
 
 /// Advises a server that can't reach a quorum, and so can't know whether the `missed` voters work.
 fn in_minority(case: &Case, missed: &[u64]) -> Vec<Problem> {
-    let (own, others) = (case.own, name_servers(missed));
+    let own = case.own;
+    let others = name_servers(missed);
     let cut_off = format!(
         "Server {own} is cut off from {others}, which may still be running: check the network of server {own}."
     );
@@ -64,7 +65,8 @@ pub(super) fn elections(case: &Case, latest: &Frame) -> Option<Problem> {
         _ => None,
     });
     let elections: Vec<_> = elections.collect();
-    let (count, &(age, server, term)) = (elections.len(), elections.last()?);
+    let count = elections.len();
+    let &(age, server, term) = elections.last()?;
     // A rolling restart needs up to one election for each server.
     if count > latest.members.len().max(3) + 1 {
         let sentence = format!(

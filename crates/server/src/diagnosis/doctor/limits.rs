@@ -29,7 +29,8 @@ pub(super) fn refusals(case: &Case) -> Option<Problem> {
     let all = Limit::ALL.into_iter().filter_map(|limit| count(case, limit));
     let Refusals { limit, value, count, last_at } =
         all.filter(|refusals| refusals.count >= REFUSALS_MIN).max_by_key(|refusals| refusals.last_at)?;
-    let (name, setting) = (limit.name(), Setting::of_limit(limit));
+    let name = limit.name();
+    let setting = Setting::of_limit(limit);
     let raised = value.saturating_mul(2).max(Limits::DEFAULT.get(setting)).min(*setting.range().end());
     let raise = format!("config {name} {}", setting.format(raised));
     let (advice, arguments) = match limit {
@@ -66,7 +67,9 @@ pub(super) fn runaway_write(case: &Case, server: u64) -> Option<Problem> {
 fn count(case: &Case, limit: Limit) -> Option<Refusals> {
     let mut newest_first = case.frames.iter().rev().flat_map(|frame| frame.samples());
     let value = newest_first.find_map(|sample| sample.limits.get(limit.name()))?.value;
-    let (mut totals, mut count, mut last_at) = (BTreeMap::new(), 0_u64, None);
+    let mut totals = BTreeMap::new();
+    let mut count = 0_u64;
+    let mut last_at = None;
     for frame in case.frames {
         for sample in frame.samples() {
             let now = sample.limits.get(limit.name()).copied().unwrap_or_default();

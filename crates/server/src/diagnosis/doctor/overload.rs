@@ -21,7 +21,10 @@ pub(super) fn problem(case: &Case, server: u64) -> Option<Problem> {
 
 /// Returns the time of the last refusal and the number of refusals, unless they were rare.
 fn refusals(case: &Case, server: u64, cause: Overload) -> Option<(Instant, u64)> {
-    let (mut previous, mut samples, mut count, mut last_at) = (None, 0, 0_u64, case.now);
+    let mut previous = None;
+    let mut samples = 0;
+    let mut count = 0_u64;
+    let mut last_at = case.now;
     for frame in case.frames {
         let Some(sample) = frame.get(server) else { continue };
         let total = sample.overloads.get(cause.name()).copied().unwrap_or(0);

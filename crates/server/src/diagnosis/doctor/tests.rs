@@ -107,9 +107,12 @@ fn a_split_that_blocks_writes_for_seconds_is_reported_as_stuck() {
 fn a_few_bad_seconds_are_not_reported() {
     let frames = frames(900, |number, frame| {
         let sample = sample(frame, 2);
-        (sample.disk_reads, sample.certificate_left_s) = (900, Some(14 * DAY_S));
+        sample.disk_reads = 900;
+        sample.certificate_left_s = Some(14 * DAY_S);
         if number % 5 != 0 {
-            (sample.fsync_us, sample.late_us, sample.apply_wait_us) = (Some(900_000), 900_000, 900_000);
+            sample.fsync_us = Some(900_000);
+            sample.late_us = 900_000;
+            sample.apply_wait_us = 900_000;
         }
     });
     assert_eq!(causes(&frames), []);
@@ -222,7 +225,8 @@ fn a_bad_verdict_without_a_fault_is_a_problem_too() {
 fn a_missing_sample_is_a_problem() {
     let frames = frames(10, |_, frame| drop(frame.members.insert(2, None)));
     assert_eq!([causes(&frames[..2]), causes(&frames)], [vec![], vec![(Cause::NoSample, Some(2))]]);
-    let (members, now) = (voters(3), frames[9].at);
+    let members = voters(3);
+    let now = frames[9].at;
     let problems = Case { now, ..case(&health(&members, |_| {}), &members, &frames[..2]) }.examine();
     assert_eq!(named(problems), [(Cause::NoSample, Some(1))]);
 }
@@ -451,7 +455,8 @@ fn size_limits_may_add_up_to_a_third_of_the_smallest_disk() {
 
 #[test]
 fn indexes_are_reported_for_failures_and_corruption() {
-    let (members, health) = (voters(3), health(&voters(3), |_| {}));
+    let members = voters(3);
+    let health = health(&voters(3), |_| {});
     let with = |failures, is_corrupt| {
         let indexes =
             [IndexStatus::default(), IndexStatus { failures, is_corrupt, ..IndexStatus::default() }];
@@ -464,7 +469,8 @@ fn indexes_are_reported_for_failures_and_corruption() {
 
 #[test]
 fn a_backfill_is_reported_with_the_name_of_its_index() {
-    let (members, health) = (voters(3), health(&voters(3), |_| {}));
+    let members = voters(3);
+    let health = health(&voters(3), |_| {});
     let indexes = [IndexStatus { name: "shop".into(), backfill_percent: Some(7), ..IndexStatus::default() }];
     let problems = Case { indexes: &indexes, ..case(&health, &members, &[]) }.examine();
     assert!(problems[0].sentence.contains("\"shop\" in database 0 is being built (7% done)"));
@@ -472,7 +478,8 @@ fn a_backfill_is_reported_with_the_name_of_its_index() {
 
 #[test]
 fn the_vectors_of_all_indexes_must_fit_into_the_cache() {
-    let (members, health) = (voters(3), health(&voters(3), |_| {}));
+    let members = voters(3);
+    let health = health(&voters(3), |_| {});
     let with = |sizes: [u64; 2]| {
         let indexes = sizes.map(|sketch_bytes| IndexStatus { sketch_bytes, ..IndexStatus::default() });
         named(Case { indexes: &indexes, ..case(&health, &members, &[]) }.examine())

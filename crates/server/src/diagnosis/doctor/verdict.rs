@@ -142,7 +142,8 @@ fn late_standby(case: &Case, standby: &StandbyHealth) -> Option<Problem> {
         true => "If this persists, give it a faster link or disk",
         false => "Start it, or check its network",
     };
-    let (id, warning) = (standby.id, standby_warning(standby)?);
+    let id = standby.id;
+    let warning = standby_warning(standby)?;
     let sentence = format!("Standby {id} {warning}, so promoting it could lose many writes. {advice}.");
     Some(Problem::new(Cause::LateStandby, sentence, format!("ping {}", case.host(id))).of(id))
 }

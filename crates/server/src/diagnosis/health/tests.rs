@@ -122,13 +122,15 @@ fn a_hung_leader_does_not_report_stale_health() {
             &crate::Status { replica, core_due: Some(due), ..Default::default() },
         )
     };
-    let (overdue, later) = (Instant::now() - CORE_DELAY_MAX, Instant::now() + Duration::from_secs(3600));
+    let overdue = Instant::now() - CORE_DELAY_MAX;
+    let later = Instant::now() + Duration::from_secs(3600);
     assert_eq!([with(1, later), with(1, overdue), with(2, later)], [true, false, false]);
 }
 
 #[test]
 fn a_mismatch_never_hides_that_a_stop_is_unsafe() {
-    let (members, concerns) = (voters(3), Concerns { suspects: vec![3], ..Concerns::default() });
+    let members = voters(3);
+    let concerns = Concerns { suspects: vec![3], ..Concerns::default() };
     let mut judged = healthy(&members);
     assert!(convert(&judged, 1, &members, &concerns).allows_stops());
     judged.members[1].fault = Some(replica::Fault::Silent);

@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn a_voter_that_dies_during_a_removal_must_return() {
-        let (before, joint): ([&[u64]; 2], [&[u64]; 2]) = ([&[1, 2, 3], &[]], [&[1, 2], &[1, 2, 3]]);
+        let before: [&[u64]; 2] = [&[1, 2, 3], &[]];
+        let joint: [&[u64]; 2] = [&[1, 2], &[1, 2, 3]];
         assert_eq!(missing(&[answer(3, 8, before), answer(1, 9, joint)]).unwrap(), "server 2");
         assert_eq!(missing(&[answer(3, 8, before), answer(1, 8, before)]), None);
     }

@@ -77,7 +77,8 @@ async fn hand_over(context: &Context, message: &Message, mut link: Link) {
         // If another link is waiting there, the sender tries again.
         Some(links) => drop(links.try_send(link)),
         None => {
-            let (peer, index) = (message.from.0, index_of(message));
+            let peer = message.from.0;
+            let index = index_of(message);
             tracing::info!(peer, index, "snapshot not resumed: the transfer is no longer active");
             let _ = link.write(Body::SnapshotDone { ok: false }).await;
         }

@@ -80,7 +80,9 @@ pub(in crate::peer) async fn send(
     message: Message,
     blocks: mpsc::Receiver<Block>,
 ) {
-    let (peer, term, index) = (message.to, message.term, index_of(&message));
+    let peer = message.to;
+    let term = message.term;
+    let index = index_of(&message);
     tracing::info!(peer = peer.0, group = group.0, index, "sending a snapshot");
     let started = Instant::now();
     let outgoing = Outgoing {

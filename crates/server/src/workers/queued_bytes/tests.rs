@@ -55,7 +55,8 @@ fn a_wait_ends_when_the_queue_is_short_or_closed() {
 #[tokio::test]
 async fn the_log_thread_waits_for_unapplied_entries() {
     let _watchdog = Watchdog::start();
-    let (directory, (core, events)) = (tempfile::tempdir().expect("a directory"), idle_core());
+    let directory = tempfile::tempdir().expect("a directory");
+    let (core, events) = idle_core();
     let queued = Arc::new(QueuedBytes::new(100));
     let mut writer = LogWriter {
         probe: DiskProbe::new(directory.path().into()),
@@ -79,7 +80,8 @@ async fn the_log_thread_waits_for_unapplied_entries() {
 #[tokio::test]
 async fn the_apply_thread_waits_until_the_core_takes_outcomes() {
     let _watchdog = Watchdog::start();
-    let (directory, (core, events)) = (tempfile::tempdir().expect("a directory"), idle_core());
+    let directory = tempfile::tempdir().expect("a directory");
+    let (core, events) = idle_core();
     let store = StateStore::open(directory.path(), GROUP, StateOptions::default(), Arc::new(drop));
     let store = store.expect("a new state");
     let [queued_entries, queued] = [u64::MAX, 0].map(|bytes_max| Arc::new(QueuedBytes::new(bytes_max)));

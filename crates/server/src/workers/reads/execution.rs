@@ -129,12 +129,17 @@ pub(crate) fn execute(
     bounds: &ReadBounds,
     replies: ReplyBounds,
 ) -> Result<Executed, StoreError> {
-    let (started, mut reply_bytes) = (Instant::now(), 0);
+    let started = Instant::now();
+    let mut reply_bytes = 0;
     let mut context = context.with_reply_memory(replies.one_bytes_max);
     let mut answers = Vec::with_capacity(reads.len());
-    let (mut left, mut rest, mut undecided, mut corruption) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let (mut cross_slot, mut lookups, mut refusals) = (Vec::new(), Lookups::default(), Vec::new());
+    let mut left = Vec::new();
+    let mut rest = Vec::new();
+    let mut undecided = Vec::new();
+    let mut corruption = Vec::new();
+    let mut cross_slot = Vec::new();
+    let mut lookups = Lookups::default();
+    let mut refusals = Vec::new();
     let mut connections: HashMap<u32, Usage> = HashMap::new();
     let mut elapsed = Duration::ZERO;
     for (ticket, command) in reads {
@@ -385,7 +390,8 @@ mod tests {
         let large = read_of(18, 1 << 20);
         for (read, left) in [(read_of(16, 1 << 20), 0), (large.clone(), 1), (Command::batch(vec![large]), 1)]
         {
-            let (reads, context) = (vec![(Ticket(1), read)], ReadContext::default());
+            let reads = vec![(Ticket(1), read)];
+            let context = ReadContext::default();
             let executed =
                 super::execute(&MemStore::new(), context, reads, &records(10), replies.reduced(16));
             assert_eq!(executed.expect("the store works").left.len(), left);
@@ -459,7 +465,8 @@ mod tests {
 
     #[test]
     fn a_long_vector_search_is_handed_off_before_it_reads_a_vector() {
-        let (store, bounds) = (MemStore::new(), records(10));
+        let store = MemStore::new();
+        let bounds = records(10);
         let read = |count| {
             let format = VectorFormat::of_bytes(2 * CHUNK_BYTES);
             Bounded::new(&store, 0, &bounds).sketches(&vec![ValueId(1); count], format, &mut |_| {})

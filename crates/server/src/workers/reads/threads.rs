@@ -57,7 +57,8 @@ pub(crate) struct LongReadWorker(pub(crate) ReadWorker);
 
 impl ReadWorker {
     pub(crate) fn new(settings: &Settings, state: StateHandle, core: CoreHandle) -> ReadWorker {
-        let (request_timeout, replies) = (settings.request_timeout, ReplyBounds::of(settings));
+        let request_timeout = settings.request_timeout;
+        let replies = ReplyBounds::of(settings);
         let (prefetcher, pacer) = Default::default();
         ReadWorker { state, request_timeout, replies, prefetcher, pacer, core }
     }
@@ -69,7 +70,8 @@ impl Worker for ReadWorker {
     const JOBS_MAX: usize = 256;
 
     fn perform(&mut self, mut jobs: Vec<ReadJob>) -> Result<(), StoreError> {
-        let (disk, context) = (self.state.disk(), self.core.read_context());
+        let disk = self.state.disk();
+        let context = self.core.read_context();
         let view = Arc::new(self.state.view());
         let context = disk.run(|| context.on_view(&*view))?;
         let mut execute_job = |ReadJob { mut reads, since }| -> Result<(), StoreError> {
@@ -113,7 +115,8 @@ impl LongReadWorker {
     /// Executes at least one read, and answers each before it starts the next, which may be slow.
     fn take_turn(&mut self, mut turn: Turn, reads: ReadBatch) -> Result<(), StoreError> {
         let ReadWorker { state, request_timeout, replies, pacer, core, .. } = &mut self.0;
-        let (started, context) = (Instant::now(), core.read_context());
+        let started = Instant::now();
+        let context = core.read_context();
         let view = state.view();
         let context = state.disk().run(|| context.on_view(&view))?;
         let (time_max, replies) = match turn.thread {
@@ -121,7 +124,8 @@ impl LongReadWorker {
             ReadThread::Express => (*request_timeout / EXPRESS_DIVISOR, replies.reduced(EXPRESS_DIVISOR)),
         };
         let bounds = ReadBounds { time_max, interrupt: Some(&turn.interrupt), ..UNBOUNDED };
-        let (mut reads, mut left) = (reads.into_iter(), Vec::new());
+        let mut reads = reads.into_iter();
+        let mut left = Vec::new();
         while let Some(read) = reads.next() {
             pacer.wait(core.memory(), &context.limits);
             let mut executed = state.disk().run(|| execute(&view, context, vec![read], &bounds, replies))?;

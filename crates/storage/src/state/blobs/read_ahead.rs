@@ -132,7 +132,8 @@ impl TableIndex<'_> {
         let compression = table.metadata.index_block_compression;
         let block = load_block(*id, &table.path, file, &table.cache, parent, BlockType::Index, compression)?;
         let block = IndexBlock::new(block);
-        let (mut entries, mut children) = (block.iter(), Vec::new());
+        let mut entries = block.iter();
+        let mut children = Vec::new();
         if entries.seek(from, SeqNo::MAX) {
             for entry in entries {
                 children.push(entry.materialize(block.as_slice()));

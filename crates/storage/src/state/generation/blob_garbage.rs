@@ -57,7 +57,8 @@ impl Generation {
     /// Returns the groups of tables that are worth rewriting.
     pub(in crate::state) fn find_blob_garbage(&self, is_disk_full: bool) -> lsm_tree::Result<Vec<Neighbors>> {
         let percent = if is_disk_full { URGENT_GARBAGE_PERCENT } else { GARBAGE_PERCENT };
-        let (mut found, mut open) = (Vec::new(), Neighbors::default());
+        let mut found = Vec::new();
+        let mut open = Neighbors::default();
         for table in self.tidy_blob_tables()?.into_iter().take_while(|_| !self.signals.is_stopping()) {
             // A fence isn't garbage, because a copy would have one, too.
             let is_needed = |key: &[u8], _| Ok(key[GROUP_BYTES] == FENCE || self.is_live(key)?);

@@ -67,7 +67,8 @@ impl EstimateCache {
     /// Returns the estimates of the current tree. Reads nothing if the tree hasn't changed since
     /// the last call.
     pub(super) fn get(&self, tree: &AnyTree, signals: &Signals) -> lsm_tree::Result<Estimates> {
-        let (version, mut last) = (tree.current_version(), self.0.lock());
+        let version = tree.current_version();
+        let mut last = self.0.lock();
         if last.version != version.id() {
             let tables = version.iter_tables().take_while(|_| !signals.is_stopping());
             let tables: lsm_tree::Result<_> = tables.map(|table| estimate(tree, table)).collect();

@@ -168,7 +168,8 @@ impl Generation {
             tracing::info!("deleted data stays on the disk: removing all of it needs more free space");
             return Ok(false);
         }
-        let (started, replaced) = (Instant::now(), self.tree.current_version());
+        let started = Instant::now();
+        let replaced = self.tree.current_version();
         self.tree.major_compact(self.table_target_bytes(), self.gc_watermark())?;
         self.maintenance.on_rewritten(started);
         self.drop_old_versions()?;

@@ -107,7 +107,8 @@ mod tests {
     #[test]
     fn no_merge_copies_much_of_a_large_tree() {
         const TABLE_BYTES: u64 = 16 << 10;
-        let (directory, seqno) = (tempfile::tempdir().unwrap(), SequenceNumberCounter::default());
+        let directory = tempfile::tempdir().unwrap();
+        let seqno = SequenceNumberCounter::default();
         let tree = Config::new(directory.path(), seqno.clone(), Default::default()).open().unwrap();
         for flush in 0..240 {
             // The last key stands for the position record.

@@ -92,7 +92,8 @@ impl Overlap<'_> {
         // A merge returns the records of a key with the newest first.
         let mut inside = Merger::new(self.inside.iter().map(Table::scan).collect::<lsm_tree::Result<_>>()?);
         let mut crossing = Merger::new(self.crossing.iter().map(|table| table.range(keys.clone())).collect());
-        let (mut last_key, mut other) = (None, crossing.next().transpose()?);
+        let mut last_key = None;
+        let mut other = crossing.next().transpose()?;
         let mut next = move || -> lsm_tree::Result<Option<InternalValue>> {
             while let Some(record) = inside.next().transpose()? {
                 let key = &record.key.user_key;

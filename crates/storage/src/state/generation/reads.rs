@@ -115,7 +115,8 @@ impl Generation {
         let mut joined: Record = iter::repeat_n(0, string.bytes()).collect();
         let mut parts =
             Arc::get_mut(&mut joined).expect("it isn't shared yet").chunks_mut(CHUNK_BYTES).peekable();
-        let (last, mut copied) = (view.map_or(NEWEST, |view| view.hold.last), 0);
+        let last = view.map_or(NEWEST, |view| view.hold.last);
+        let mut copied = 0;
         // The chunks aren't marked as used, because the joined string takes their place.
         while let Some(Some(chunk)) = self.records.peek(string.chunk_key(copied).as_ref(), last)
             && let Some(part) = parts.next_if(|part| part.len() == chunk.len())
@@ -146,7 +147,8 @@ impl Generation {
         view: &ReadPoint,
         visit: VisitSketch<'_>,
     ) -> Result<(), StoreError> {
-        let (now, mut at) = (self.vectors.now(), 0);
+        let now = self.vectors.now();
+        let mut at = 0;
         loop {
             self.vectors.visit(&ids[at..], format.dimensions, now, |sketch| {
                 visit(sketch);

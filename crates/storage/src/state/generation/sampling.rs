@@ -36,7 +36,8 @@ pub(super) fn garbage_bytes(
     table: &Table,
     is_live: impl Fn(&[u8], SeqNo) -> lsm_tree::Result<bool>,
 ) -> lsm_tree::Result<u64> {
-    let (file, bytes) = (File::open(&*table.path)?, table.metadata.file_size);
+    let file = File::open(&*table.path)?;
+    let bytes = table.metadata.file_size;
     let blocks = data_blocks(table, &file)?;
     let block_at = |offset: u64| blocks.partition_point(|block| *block.offset() <= offset) - 1;
     let count_dead = |sample_size: u64| -> lsm_tree::Result<u64> {
@@ -82,7 +83,8 @@ fn records_of(
     block: BlockHandle,
 ) -> lsm_tree::Result<Vec<(InternalValue, Range<u64>)>> {
     let data = DataBlock::new(Block::from_file(file, block, table.metadata.data_block_compression)?);
-    let (mut records, mut total) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut total = 0;
     for record in data.iter().map(|entry| entry.materialize(data.as_slice())) {
         let start = total;
         total += record.key.user_key.len() as u64 + stored_bytes(&record.value)?;

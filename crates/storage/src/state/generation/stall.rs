@@ -44,8 +44,10 @@ impl Generation {
     }
 
     fn wait_for_limits(&self) -> Result<(), StoreError> {
-        let (mut started, mut tested) = (None, None);
-        let (mut waited, mut log_after) = (Duration::ZERO, LOGGED_STALL_MIN);
+        let mut started = None;
+        let mut tested = None;
+        let mut waited = Duration::ZERO;
+        let mut log_after = LOGGED_STALL_MIN;
         loop {
             if let Some(failure) = self.failure() {
                 return Err(failure);
@@ -110,7 +112,8 @@ mod tests {
 
     #[test]
     fn a_stalled_writer_names_the_work_that_ends_its_stall() {
-        let (path, _watchdog) = (tempfile::tempdir().unwrap(), pontoon_watchdog::Watchdog::start());
+        let path = tempfile::tempdir().unwrap();
+        let _watchdog = pontoon_watchdog::Watchdog::start();
         let generation = open_without_threads(path.path());
         let seal = || {
             generation.write(Index(generation.applied().0 + 1), vec![("key".into(), None)]).unwrap();

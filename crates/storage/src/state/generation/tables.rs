@@ -22,7 +22,8 @@ impl Generation {
         let flushing = self.maintenance.lock_for_flush();
         self.disk.run(|| {
             let Some(memtable) = self.memtables.lock().oldest_sealed() else { return Ok(false) };
-            let (started, keys) = (Instant::now(), memtable.keys.all());
+            let started = Instant::now();
+            let keys = memtable.keys.all();
             let mut separator = self.blobs.separator();
             let tables =
                 self.write_tables(self.values_of(&memtable, &keys, &mut separator), memtable.hold.last)?;

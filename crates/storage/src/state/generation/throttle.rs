@@ -73,7 +73,8 @@ impl Throttle {
         sizes: &TreeSizes,
         maintenance: &Maintenance,
     ) {
-        let (mut slowdown, bytes) = (self.slowdown.lock(), bytes_after.saturating_sub(bytes_before));
+        let mut slowdown = self.slowdown.lock();
+        let bytes = bytes_after.saturating_sub(bytes_before);
         let for_compactions = pause_for_compactions(sizes.level0_runs(), bytes);
         // The last quarter of the room lasts for as long as a flush takes.
         let quarter = self.unflushed_bytes_max / 4;

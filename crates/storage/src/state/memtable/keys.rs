@@ -65,7 +65,8 @@ impl Keys {
         range: Range<'_>,
         max: usize,
     ) -> (Vec<Slice>, Option<Slice>) {
-        let (mut keys, mut end) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut end = None;
         for mut found in memtables.iter().map(|keys| keys.range(range, max + 1)) {
             if found.len() > max {
                 end = end.into_iter().chain(found.pop()).min();

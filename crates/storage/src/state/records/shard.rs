@@ -196,7 +196,8 @@ impl Entry {
     /// Replaces the record. Overwrites the old one in place if the length is the same and nothing
     /// else refers to it: its memory is in the CPU's cache, and a new allocation wouldn't be.
     fn set(&mut self, record: Option<&[u8]>, written: Index) {
-        (self.written, self.is_from_tree) = (written, false);
+        self.written = written;
+        self.is_from_tree = false;
         match (self.record.as_mut().and_then(Arc::get_mut), record) {
             (Some(current), Some(record)) if current.len() == record.len() => current.copy_from_slice(record),
             _ => self.record = record.map(Record::from),

@@ -10,7 +10,8 @@ use crate::data::collection::StreamId;
 /// length exactly fills its groups, such as 16,383. Set `is_tight` for Redis 8.8 and Valkey 9.1,
 /// which don't.
 pub(super) fn of_entries(entries: &[(StreamId, Vec<Bytes>)], is_tight: bool) -> Vec<u8> {
-    let (first_id, mut listpack) = (entries[0].0, Listpack { elements: Vec::new(), count: 0, is_tight });
+    let first_id = entries[0].0;
+    let mut listpack = Listpack { elements: Vec::new(), count: 0, is_tight };
     [entries.len(), 0, 0, 0].into_iter().for_each(|number| listpack.put_integer(number as i64));
     for (id, fields) in entries {
         let ms = id.ms().wrapping_sub(first_id.ms()).cast_signed();

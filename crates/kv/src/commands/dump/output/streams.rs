@@ -67,7 +67,8 @@ impl Output<'_> {
 
     /// Appends the number of listpacks, and the listpacks.
     fn put_entries(&mut self, call: &mut Call, stream: &Stream) -> Result<(), Failure> {
-        let (start, target) = (self.bytes.len(), self.target());
+        let start = self.bytes.len();
+        let target = self.target();
         if target.is_some() {
             // An export can't insert the number later: the bytes are gone by then.
             self.put_length(visit_listpacks(call, stream, &mut |_, _| Ok(()))?);
@@ -211,13 +212,16 @@ fn visit_listpacks(
     stream: &Stream,
     visit: &mut dyn FnMut(&Call, Entries) -> Result<(), Failure>,
 ) -> Result<u64, Failure> {
-    let (mut count, mut entries, mut bytes) = (0, Vec::new(), 0);
+    let mut count = 0;
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     stream.visit(call, StreamId::ALL, Direction::Forward, &mut |call, id, fields| {
         bytes += fields.iter().map(Bytes::len).sum::<usize>();
         entries.push((id, fields));
         if entries.len() == ENTRIES_MAX || bytes > ENTRIES_BYTES_MAX {
             visit(call, mem::take(&mut entries))?;
-            (count, bytes) = (count + 1, 0);
+            count += 1;
+            bytes = 0;
         }
         Ok(true)
     })?;

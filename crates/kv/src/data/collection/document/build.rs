@@ -73,7 +73,9 @@ pub(super) fn with_index(
     pages: &mut Pages,
     object: &Stored,
 ) -> Result<Stored, Failure> {
-    let (mut entries, mut index, old_pages) = (Builder::new(true), IndexBuilder::default(), *pages);
+    let mut entries = Builder::new(true);
+    let mut index = IndexBuilder::default();
+    let old_pages = *pages;
     object.tree.visit(records, &old_pages, 0, Direction::Forward, &mut |records, entry| {
         let label = object.child(records, pages, &entry.value)?.label;
         let key = index.push(records, &label)?;
@@ -110,10 +112,12 @@ impl<'t> Splitter<'t> {
         pages: &mut Pages,
         range: Range<usize>,
     ) -> Result<Stored, Failure> {
-        let (is_object, text) = (self.text[range.start] == b'{', &self.text[..range.end - 1]);
+        let is_object = self.text[range.start] == b'{';
+        let text = &self.text[..range.end - 1];
         let mut entries = Builder::new(self.style != Style::Level1);
         let mut index = (is_object && self.style == Style::Nested).then(IndexBuilder::default);
-        let (mut at, mut children_bytes) = (range.start + 1, 0);
+        let mut at = range.start + 1;
+        let mut children_bytes = 0;
         while at < text.len() {
             let start = if is_object { at + label_len(&text[at..]) } else { at };
             let long = self.long.pop_if(|long| long.start == start);

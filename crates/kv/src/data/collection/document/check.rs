@@ -28,7 +28,8 @@ fn verify_value(check: &mut Check, value: &Stored) -> Result<(), StoreError> {
     let index = if let Form::Object(index) = &value.form { index.clone() } else { None };
     let order = if index.is_some() { Order::Keys } else { Order::Positions };
     // The XOR of the hashes of the index keys, to which both trees contribute.
-    let (mut index_keys, mut children_bytes) = (0, 0);
+    let mut index_keys = 0;
+    let mut children_bytes = 0;
     let len = check.entries(&value.tree.clone().close(), order, true, &mut |check, key, entry| {
         let label = if is_split(entry) && value.container().is_some() {
             let (label, child) = Stored::decode(entry, value.depth + 1)?;

@@ -66,7 +66,10 @@ impl Stored {
         new: &[&[u8]],
         layout: Layout,
     ) -> Result<usize, Failure> {
-        let (mut count, mut removed_bytes, mut added_bytes, mut longest) = (0, 0, 0, 0);
+        let mut count = 0;
+        let mut removed_bytes = 0;
+        let mut added_bytes = 0;
+        let mut longest = 0;
         if old.len().min(new.len()) > 1 && layout.may_batch(new[0]) {
             let at = At::Entry(position);
             self.tree.patch(records, pages, at, &mut |leaf, page| {
@@ -172,7 +175,9 @@ impl Stored {
             return Ok(());
         }
         if layout.style != Style::Level1 {
-            let (tree, old_pages, mut next) = (self.tree.clone(), *pages, positions.start);
+            let tree = self.tree.clone();
+            let old_pages = *pages;
+            let mut next = positions.start;
             tree.visit(records, &old_pages, next, Direction::Forward, &mut |records, entry| {
                 let child = self.child(records, pages, &entry.value)?;
                 if let Some((split, _)) = child.split {

@@ -47,7 +47,8 @@ pub(super) fn find(
         })?;
         return Ok((before < object.tree.len()).then_some(before));
     };
-    let (hash, mut found) = (member_hash(&[name, b":"].concat()).to_be_bytes(), None);
+    let hash = member_hash(&[name, b":"].concat()).to_be_bytes();
+    let mut found = None;
     index.visit_from(records, pages, &hash, &mut |records, candidate| {
         if !candidate.key.starts_with(&hash) {
             return Ok(false);

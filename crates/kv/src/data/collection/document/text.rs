@@ -107,7 +107,8 @@ impl<'v, R: Records> Printer<'v, R> {
         if self.detail == Detail::Values && self.layout.style != Style::Level1 {
             return self.leaves(records, parent, range);
         }
-        let (pages, mut at) = (self.pages, range.start);
+        let pages = self.pages;
+        let mut at = range.start;
         parent.tree.visit(records, &pages, at, Direction::Forward, &mut |records, entry| {
             if at > range.start {
                 self.put(records, b",")?;
@@ -119,7 +120,9 @@ impl<'v, R: Records> Printer<'v, R> {
 
     /// Joins the short texts of each leaf into one piece, which is much faster for tiny children.
     fn leaves(&mut self, records: &mut R, parent: &Stored, range: Range<u64>) -> Result<(), Failure> {
-        let (pages, text_bytes_max, mut piece) = (self.pages, self.layout.text_bytes_max, Vec::new());
+        let pages = self.pages;
+        let text_bytes_max = self.layout.text_bytes_max;
+        let mut piece = Vec::new();
         parent.tree.visit_leaves(records, &pages, &range, &mut |records, leaf, page| {
             let count = leaf.end().min(range.end).saturating_sub(leaf.start.max(range.start));
             records.spend_on_elements(leaf.len / 8 + count / 4)?;

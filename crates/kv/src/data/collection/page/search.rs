@@ -55,7 +55,8 @@ impl Node {
                 break;
             }
             let child = self.child(&item, position)?;
-            (found, position) = (Some((child, item.range)), child.end());
+            found = Some((child, item.range));
+            position = child.end();
         }
         let fits = |(child, range): &(Node, Range<usize>)| match range.end == page.len() {
             true => child.end() == self.end(),
@@ -123,7 +124,8 @@ impl Node {
             (found.map_or_else(|gap| gap, |item| item.range.start), position)
         };
         Ok(items_at(page, offset).map(move |item| {
-            let (item, start) = (item?, next);
+            let item = item?;
+            let start = next;
             next += item.len(self.height)?;
             Ok((item, start))
         }))
@@ -153,7 +155,8 @@ impl<'p> RawItem<'p> {
     #[inline(always)]
     fn split(rest: &'p [u8]) -> Option<(RawItem<'p>, &'p [u8])> {
         let [key_len, low, high, prefix @ ..] = rest.first_chunk::<{ HEADER_BYTES + PREFIX_BYTES }>()?;
-        let (key_len, form) = (usize::from(*key_len), u16::from_le_bytes([*low, *high]));
+        let key_len = usize::from(*key_len);
+        let form = u16::from_le_bytes([*low, *high]);
         let (bytes, rest) =
             rest.split_at_checked(HEADER_BYTES + key_len + usize::from(form & FORM_LENGTH))?;
         Some((RawItem { bytes, key_len, prefix: u64::from_be_bytes(*prefix) }, rest))
@@ -164,7 +167,8 @@ impl<'p> RawItem<'p> {
     #[inline(always)]
     fn split_child(rest: &'p [u8]) -> Option<(RawItem<'p>, u64, &'p [u8])> {
         let [key_len, low, high, prefix @ ..] = rest.first_chunk::<{ HEADER_BYTES + PREFIX_BYTES }>()?;
-        let (key_len, form) = (usize::from(*key_len), u16::from_le_bytes([*low, *high]));
+        let key_len = usize::from(*key_len);
+        let form = u16::from_le_bytes([*low, *high]);
         let (bytes, rest) = rest.split_at_checked(HEADER_BYTES + key_len + CHILD_BYTES)?;
         let len = u64::from_le_bytes(*bytes.last_chunk()?) >> (64 - 8 * LEN_BYTES);
         let item = RawItem { bytes, key_len, prefix: u64::from_be_bytes(*prefix) };
@@ -209,7 +213,8 @@ fn skip_children(page: &[u8], start: u64, is_before: impl Fn(RawItem, u64) -> bo
     let Some((_, len, mut rest)) = RawItem::split_child(&page[HEIGHT_BYTES..]) else {
         return (HEIGHT_BYTES, start);
     };
-    let (mut last, mut position) = ((page.len() - HEIGHT_BYTES, start), start + len);
+    let mut last = (page.len() - HEIGHT_BYTES, start);
+    let mut position = start + len;
     while let Some((item, len, next)) = RawItem::split_child(rest)
         && is_before(item, position)
     {
@@ -278,7 +283,9 @@ mod tests {
     fn a_leaf_search_finds_keys_of_any_length() {
         for_seeds(0..500, |seed| {
             let rng = &mut Rng::new(seed);
-            let (mut keys, is_sorted, mut page) = (random_keys(rng), rng.one_in(2), vec![0]);
+            let mut keys = random_keys(rng);
+            let is_sorted = rng.one_in(2);
+            let mut page = vec![0];
             if !is_sorted {
                 rng.shuffle(&mut keys);
             }
@@ -304,7 +311,8 @@ mod tests {
     fn an_inner_page_search_finds_keys_and_positions() {
         for_seeds(0..500, |seed| {
             let rng = &mut Rng::new(seed);
-            let (keys, mut page) = (random_keys(rng), vec![1]);
+            let keys = random_keys(rng);
+            let mut page = vec![1];
             for key in &keys {
                 put_child(&mut page, key, rng.next() as u32, 2);
             }

@@ -121,10 +121,12 @@ impl StreamBuilder {
         producer: &Bytes,
         ids: &[(Bytes, StreamId, u64)],
     ) -> Result<(), Failure> {
-        let (oldest, mut names) = (settings.unexpired(records), BTreeSet::new());
+        let oldest = settings.unexpired(records);
+        let mut names = BTreeSet::new();
         let kept = ids.iter().rev().filter(|(name, _, ms)| stamp(*ms, 0) >= oldest && names.insert(name));
         let kept: Vec<_> = kept.take(settings.ids_max as usize).collect();
-        let (own, mut newest) = (digest(records, producer)?, None);
+        let own = digest(records, producer)?;
+        let mut newest = None;
         for (name, entry, added_ms) in kept.into_iter().rev() {
             records.check_length(producer.len().max(name.len()) as u64)?;
             let stamp = newest.insert(stamp(*added_ms, self.next_turn()));
@@ -136,7 +138,8 @@ impl StreamBuilder {
 
     /// Returns `None` if a group or a consumer occurs twice.
     pub(crate) fn finish(self, records: &mut impl Records) -> Result<Option<Stream>, Failure> {
-        let (mut stream, mut second) = (self.stream, Builder::default());
+        let mut stream = self.stream;
+        let mut second = Builder::default();
         for sorter in self.second {
             if !sorter.append_to(records, &mut stream.pages, &mut second)? {
                 return Ok(None);

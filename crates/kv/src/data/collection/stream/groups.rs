@@ -190,7 +190,8 @@ impl Stream {
         seen_ms: u64,
         active_ms: Option<u64>,
     ) -> Result<u32, Failure> {
-        let (names, numbers) = (part(group, CONSUMER_NAMES), part(group, CONSUMERS));
+        let names = part(group, CONSUMER_NAMES);
+        let numbers = part(group, CONSUMERS);
         let number = self.add_name(records, &names, &numbers, name)?;
         self.put_consumer(records, group, &Consumer { number, seen_ms, active_ms, name: name.clone() })?;
         Ok(number)
@@ -266,7 +267,8 @@ impl Stream {
         };
         // The key of a long name ends with a hash, so names with the same start need sorting.
         let start = ..LONG_BYTES - DIGEST_BYTES;
-        let (mut run, mut run_bytes) = (Vec::<(Bytes, u32)>::new(), 0);
+        let mut run = Vec::<(Bytes, u32)>::new();
+        let mut run_bytes = 0;
         self.visit_part(records, names, &[], &mut |records, key, value| {
             let (name, number) = parse_name(key, value)?;
             if name.get(start).is_none()
@@ -337,7 +339,8 @@ pub(super) fn name_entry(
 
 fn parse_consumer(number: u32, record: Bytes) -> Result<Consumer, Failure> {
     parse(record, |from| {
-        let (seen_ms, active_ms) = (from.varint()?, from.varint()?.checked_sub(1));
+        let seen_ms = from.varint()?;
+        let active_ms = from.varint()?.checked_sub(1);
         Ok(Consumer { number, seen_ms, active_ms, name: from.slice(from.remaining())? })
     })
 }

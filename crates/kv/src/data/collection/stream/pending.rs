@@ -109,7 +109,8 @@ impl Stream {
         visit: &mut dyn FnMut(&mut R, Consumer, u64) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let removed = self.removed_consumers(records, group)?;
-        let (mut entries, mut consumers) = (Cursor::default(), Cursor::default());
+        let mut entries = Cursor::default();
+        let mut consumers = Cursor::default();
         let mut next = self.first_pending_from(records, &mut entries, group, 0)?;
         while let (start, Some(number)) = next {
             next = self.first_pending_from(records, &mut entries, group, number + 1)?;
@@ -181,7 +182,8 @@ impl Stream {
     /// Returns ranges of positions that have all pending entries and no leftovers. Each range is in
     /// the order of the ids.
     fn runs_by_id(&self, records: &mut impl Records, group: &Group) -> Result<Vec<Range<u64>>, Failure> {
-        let (removed, mut runs) = (self.removed_consumers(records, group)?, Vec::new());
+        let removed = self.removed_consumers(records, group)?;
+        let mut runs = Vec::new();
         if removed.is_empty() {
             runs.push(self.range(records, &part(group, PENDING), &[])?);
             return Ok(runs);
@@ -302,7 +304,8 @@ impl Stream {
         group: &Group,
         consumer: u32,
     ) -> Result<bool, Failure> {
-        let (own, mut ids) = (own_prefix(group, consumer), Vec::new());
+        let own = own_prefix(group, consumer);
+        let mut ids = Vec::new();
         self.visit_part(records, &own, &[], &mut |_, id, _| {
             ids.push(StreamId::of_key(&id)?);
             Ok(ids.len() < REMOVED_AT_ONCE)
@@ -405,7 +408,8 @@ impl Placed {
 
     fn parse(record: Bytes) -> Result<Placed, Failure> {
         parse(record, |from| {
-            let (section, consumer) = (from.byte()?, from.varint_u32()?.checked_sub(1));
+            let section = from.byte()?;
+            let consumer = from.varint_u32()?.checked_sub(1);
             let pending = Pending { consumer, delivered_ms: from.varint()?, deliveries: from.varint()? };
             Ok(Placed { pending, section, turn: from.varint()? })
         })

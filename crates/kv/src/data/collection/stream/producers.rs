@@ -59,7 +59,8 @@ impl Stream {
     pub(crate) fn idempotence(&self, records: &mut impl Records) -> Result<Idempotence, Failure> {
         let Some(record) = self.lookup(records, &[IDEMPOTENCE])? else { return Ok(Idempotence::DEFAULT) };
         parse(record, |from| {
-            let (duration_s, ids_max) = (from.varint()?, from.varint()?);
+            let duration_s = from.varint()?;
+            let ids_max = from.varint()?;
             Ok(Idempotence { duration_s, ids_max, added: from.varint()?, duplicates: from.varint()? })
         })
     }
@@ -105,7 +106,8 @@ impl Stream {
     ) -> Result<(), Failure> {
         records.check_length(id.producer.len().max(id.name.len()) as u64)?;
         let producer = digest(records, &id.producer)?;
-        let (key, own) = (id_key(records, &producer, &id.name)?, own_key(&producer, &[]));
+        let key = id_key(records, &producer, &id.name)?;
+        let own = own_key(&producer, &[]);
         if let Some(newest) = self.range(records, &own, &[])?.next_back() {
             let newest = ending(&self.key_at(records, newest)?)?;
             self.take(records, &stamped(PRODUCERS, &newest))?;
@@ -160,7 +162,9 @@ impl Stream {
     ) -> Result<(), Failure> {
         let oldest = self.oldest(records, settings)?;
         self.visit_part(records, &[PRODUCERS], &oldest, &mut |records, _, producer| {
-            let (own, mut ids, mut bytes) = (own_key(&digest(records, &producer)?, &[]), Vec::new(), 0);
+            let own = own_key(&digest(records, &producer)?, &[]);
+            let mut ids = Vec::new();
+            let mut bytes = 0;
             self.visit_part(records, &own, &oldest, &mut |records, _, record| {
                 bytes += record.len();
                 records.check_memory(bytes)?;

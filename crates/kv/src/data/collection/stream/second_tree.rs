@@ -86,7 +86,8 @@ impl Stream {
 
     /// Removes a few pages of the keys that begin with a prefix. Returns whether there were any.
     pub(super) fn cut_some(&mut self, records: &mut impl Records, prefix: &[u8]) -> Result<bool, Failure> {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         let start = self.second.visit_from(records, &self.pages, prefix, &mut |_, entry| {
             let is_cut = entry.key.starts_with(prefix);
             count += u64::from(is_cut);
@@ -151,7 +152,8 @@ impl Stream {
 /// Joins the parts of a key of `N` bytes, without an allocation.
 #[inline(always)]
 pub(super) fn joined<const N: usize>(parts: &[&[u8]]) -> [u8; N] {
-    let (mut key, mut len) = ([0; N], 0);
+    let mut key = [0; N];
+    let mut len = 0;
     for part in parts {
         key[len..][..part.len()].copy_from_slice(part);
         len += part.len();
@@ -182,8 +184,10 @@ pub(in crate::data::collection) fn verify(check: &mut Check, rest: &Bytes) -> Re
     let Rest { has_leftovers, second_root, .. } = Rest::read(rest)?;
     // Numbers of keys by their first byte, and of each group's keys by their part. A mark counts in
     // place of the name that was removed.
-    let (mut keys, mut groups) = ([0_u64; 256], BTreeMap::<u32, BTreeMap<u8, u64>>::new());
-    let (mut producers, mut last_producer) = (0, None);
+    let mut keys = [0_u64; 256];
+    let mut groups = BTreeMap::<u32, BTreeMap<u8, u64>>::new();
+    let mut producers = 0;
+    let mut last_producer = None;
     check.tree(&second_root, Order::Keys, &mut |key| match *key {
         [PARTS, a, b, c, d, part, ..] => {
             *groups.entry(u32::from_be_bytes([a, b, c, d])).or_default().entry(part).or_default() += 1;
@@ -192,7 +196,8 @@ pub(in crate::data::collection) fn verify(check: &mut Check, rest: &Bytes) -> Re
             keys[usize::from(first)] += 1;
             let producer = rest.first_chunk::<DIGEST_BYTES>().copied();
             if first == IDS && producer != last_producer {
-                (producers, last_producer) = (producers + 1, producer);
+                producers += 1;
+                last_producer = producer;
             }
             match (first, Mark::of_key(rest)) {
                 (MARKS, Some(Mark::Group(number))) => {

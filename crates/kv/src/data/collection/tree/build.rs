@@ -225,7 +225,8 @@ impl Sorter {
 
 /// Returns a key's first bytes as an integer, for fast comparisons.
 fn first_bytes(key: &[u8]) -> u64 {
-    let (mut bytes, len) = ([0; 8], key.len().min(8));
+    let mut bytes = [0; 8];
+    let len = key.len().min(8);
     bytes[..len].copy_from_slice(&key[..len]);
     u64::from_be_bytes(bytes)
 }

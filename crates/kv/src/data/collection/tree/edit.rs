@@ -308,14 +308,18 @@ impl Tree {
         below: Changed,
     ) -> Result<Changed, Failure> {
         // The splice replaces the child's count, and adds or removes the item after it.
-        let (mut range, mut len, mut next) = (item.end - LEN_BYTES..item.end, below.len, Vec::new());
+        let mut range = item.end - LEN_BYTES..item.end;
+        let mut len = below.len;
+        let mut next = Vec::new();
         if self.overflows(child, below) {
             let [left, right] = page::split(&self.read(records, pages, child)?, below.edge, self.is_wide)?;
             self.splice(records, pages, child, left.page.len()..below.bytes, &[])?;
-            (len, next) = (left.len, pages.store_all(records, next, [right])?);
+            next = pages.store_all(records, next, [right])?;
+            len = left.len;
         } else if (1..child.len).contains(&len) && below.bytes < PAGE_BYTES / 4 {
             let (added, end) = self.merge(records, pages, parent, child, item.end, below.bytes)?;
-            (len, range.end) = (len + added, end);
+            len += added;
+            range.end = end;
         }
         let bytes = if len == 0 {
             pages.release(records, child.number, below.bytes)?;
@@ -345,13 +349,16 @@ impl Tree {
             return Ok((0, end));
         }
         let item = page::item_at(&above, end)?;
-        let (neighbor, key, new_end) = (parent.child(&item, 0)?, item.key.to_vec(), item.range.end);
+        let neighbor = parent.child(&item, 0)?;
+        let key = item.key.to_vec();
+        let new_end = item.range.end;
         let right = self.read(records, pages, neighbor)?;
         if bytes + right.len() > PAGE_BYTES / 4 * 3 {
             return Ok((0, end));
         }
         neighbor.check_len(&right)?;
-        let (mut items, mut rest) = (Vec::new(), HEIGHT_BYTES);
+        let mut items = Vec::new();
+        let mut rest = HEIGHT_BYTES;
         if neighbor.height > 0 {
             // The neighbor's first child is no longer the first, so it needs a true bound.
             let first = page::item_at(&right, HEIGHT_BYTES)?;

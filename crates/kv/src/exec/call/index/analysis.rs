@@ -109,8 +109,10 @@ impl StoredIndex {
         collection: &Collection,
         first_expiry: &mut Option<ClusterTime>,
     ) -> Result<Vec<Value<'static>>, Failure> {
-        let (hash, fields) = (Hash::open(collection)?, &self.definition.schema.fields);
-        let (mut values, mut bytes) = (Vec::with_capacity(fields.len()), 0);
+        let hash = Hash::open(collection)?;
+        let fields = &self.definition.schema.fields;
+        let mut values = Vec::with_capacity(fields.len());
+        let mut bytes = 0;
         for field in fields {
             let Some(entry) = hash.find(call, &field.path)? else {
                 values.push(Value::Missing);
@@ -129,8 +131,10 @@ impl StoredIndex {
     }
 
     fn json_values(&self, call: &mut Call, collection: &Collection) -> Result<Vec<Value<'static>>, Failure> {
-        let (document, meter) = (call.open_document(collection)?, &mut Meter::new(call));
-        let (mut values, mut previous) = (Vec::new(), None::<Excerpt>);
+        let document = call.open_document(collection)?;
+        let meter = &mut Meter::new(call);
+        let mut values = Vec::new();
+        let mut previous = None::<Excerpt>;
         for path in self.definition.paths.iter() {
             let excerpt = match previous {
                 Some(whole) => whole,

@@ -106,7 +106,8 @@ fn without_limits(
     limits: &Limits,
     work: &mut dyn FnMut(&mut Call) -> Result<(), Failure>,
 ) -> Result<(), StoreError> {
-    let (command, mut budget) = (maintenance_command(), Budget::new(0, true));
+    let command = maintenance_command();
+    let mut budget = Budget::new(0, true);
     let mut call = Call::in_log(&command, limits, &mut budget, state);
     call.budget.steps_end = u64::MAX;
     call.budget.memory_end = u64::MAX;
@@ -196,7 +197,8 @@ fn free_records(call: &mut Call, id: IndexId) -> Result<bool, Failure> {
 
 /// Returns the first few records of a range, or none at its end.
 fn scan_some(call: &mut Call, from: &[u8], to: &[u8]) -> Result<Vec<(Bytes, Bytes)>, Failure> {
-    let (mut records, mut bytes) = (Vec::new(), 0);
+    let mut records = Vec::new();
+    let mut bytes = 0;
     call.reader().scan(from.min(to), to, &mut |key, record| {
         bytes += record.len();
         records.push((key, record));
@@ -303,7 +305,9 @@ impl StoredIndex {
         if self.backfills_database() {
             return scan_some(call, from, &end);
         }
-        let (database, mut heads, mut bytes) = (&start[..2], Vec::new(), 0);
+        let database = &start[..2];
+        let mut heads = Vec::new();
+        let mut bytes = 0;
         let from = self.id().key(DOCUMENT, from.strip_prefix(database).ok_or_else(inconsistent)?);
         for (key, _) in scan_some(call, &from, &self.id().key(DOCUMENT + 1, b""))? {
             let (.., name) = IndexId::parse_key(&key).ok_or_else(inconsistent)?;
@@ -328,7 +332,8 @@ impl StoredIndex {
         record: Bytes,
     ) -> Result<Option<(Bytes, Option<DocumentRecord>)>, Failure> {
         let (head, tail) = Head::of_scan(store_key, record);
-        let (key, schema) = (user_key(store_key, &tail), &self.definition.schema);
+        let key = user_key(store_key, &tail);
+        let schema = &self.definition.schema;
         call.spend_on_elements(schema.prefixes.len() as u64)?;
         if !self.is_document(call, &head) || !schema.covers(&key) {
             return Ok(None);
@@ -352,7 +357,9 @@ impl StoredIndex {
             write_memory_max: call.limits.write_memory_max.min(DOCUMENT_MEMORY_MAX),
             ..*call.limits
         };
-        let (command, mut budget, before) = (call.command, Budget::new(0, true), self.state.clone());
+        let command = call.command;
+        let mut budget = Budget::new(0, true);
+        let before = self.state.clone();
         let savepoint = call.log().open_savepoint();
         let limited = &mut Call::in_log(command, &limits, &mut budget, call.log());
         match self.update(limited, store_key, key, old) {

@@ -48,8 +48,10 @@ impl StoredIndex {
 
 impl Collector<'_> {
     fn add_due(&mut self, call: &mut Call) -> Result<(), Failure> {
-        let (now_ms, mut changed) = (call.expired_until().0, Vec::new());
-        let (hidden, ids_max) = (&mut self.corrections.hidden, call.buffer_bytes_max() as usize / 16);
+        let now_ms = call.expired_until().0;
+        let mut changed = Vec::new();
+        let hidden = &mut self.corrections.hidden;
+        let ids_max = call.buffer_bytes_max() as usize / 16;
         self.index.list(call, DUE_LIST)?.visit(call, (0, 0), &mut |due| {
             if due.order > now_ms {
                 return false;
@@ -76,13 +78,15 @@ impl Collector<'_> {
     }
 
     fn add_unvisited(&mut self, call: &mut Call) -> Result<(), Failure> {
-        let (index, now_ms) = (self.index, call.expired_until().0);
+        let index = self.index;
+        let now_ms = call.expired_until().0;
         let keys = index.backfill_keys(call.counts(index.definition.database)?.keys);
         if keys > index.state.visited + UNVISITED_KEYS_MAX {
             return self.give_up(call);
         }
         call.spend(SCAN_STEPS)?;
-        let (mut from, mut visited) = (index.state.backfill.clone(), 0);
+        let mut from = index.state.backfill.clone();
+        let mut visited = 0;
         while visited <= UNVISITED_KEYS_MAX {
             let heads = index.next_heads(call, &from)?;
             let Some((last, _)) = heads.last() else { return Ok(()) };

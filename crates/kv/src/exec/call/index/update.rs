@@ -210,8 +210,8 @@ impl StoredIndex {
     }
 
     fn write_unindexed(&mut self, call: &mut Call, key: &[u8], status: Status) -> DocumentRecord {
-        let (record, row) =
-            (self.new_record(None, status, key), RowRecord::Failed(Bytes::copy_from_slice(key)));
+        let record = self.new_record(None, status, key);
+        let row = RowRecord::Failed(Bytes::copy_from_slice(key));
         call.log().put(self.id().row_key(record.id), Some(row.encode()));
         record
     }

@@ -44,7 +44,8 @@ pub(crate) fn verify(
     catalog: &Catalog,
     context: &ReadContext,
 ) -> Result<(), StoreError> {
-    let (command, mut budget) = (maintenance_command(), Budget::new(u64::MAX, true));
+    let command = maintenance_command();
+    let mut budget = Budget::new(u64::MAX, true);
     let call = &mut Call::on_view(&command, context, &mut budget, reader);
     let mut checks = BTreeMap::new();
     for definition in catalog.iter() {
@@ -92,8 +93,8 @@ impl Check {
     fn run(&mut self, part: impl FnOnce(&mut Check) -> Result<(), Failure>) -> Result<(), StoreError> {
         part(self).map_err(|failure| match store_error(failure) {
             StoreError::Corrupt(reason) => {
-                let (name, database) =
-                    (printable(&self.index.definition.name), self.index.definition.database);
+                let name = printable(&self.index.definition.name);
+                let database = self.index.definition.database;
                 corrupt(format_args!("index '{name}' in database {database}"), reason)
             }
             error => error,

@@ -13,7 +13,8 @@ use crate::{
 pub(super) fn stats(service: &Service) -> Fields {
     let Totals { requests, accepted, refused, expired_keys, evicted_keys, local_reads, lookups } =
         service.statistics.now(&service.core);
-    let (tracked, rates) = (service.core.trackers().counts(), service.statistics.rates());
+    let tracked = service.core.trackers().counts();
+    let rates = service.statistics.rates();
     let kibibytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     let names = |topic| service.core.subscribers().count_names(topic);
     let mut fields = vec![
@@ -63,7 +64,8 @@ pub(super) fn stats(service: &Service) -> Fields {
 
 pub(super) fn command_stats(service: &Service) -> Fields {
     let line = |(name, calls): (&'static str, Calls)| {
-        let (count, us) = (calls.count(), calls.times.sum_us);
+        let count = calls.count();
+        let us = calls.times.sum_us;
         let Calls { failed, rejected, .. } = calls;
         let average = us as f64 / count.max(1) as f64;
         let value = format!(
