@@ -33,6 +33,7 @@ mod barriers;
 mod driver;
 mod local_reads;
 mod logins;
+mod pipelines;
 mod relay;
 mod router;
 mod scripts;
@@ -40,6 +41,7 @@ mod sessions;
 mod timing;
 
 pub use driver::{Listener, Proxy, Settings, bind_port};
-pub use relay::{Buffers, Drain, LinkEnd, Links, PipelineLimits, Pipelines, Relay, Seat, Sharing};
+pub use pipelines::{PipelineLimits, Pipelines, Seat, Sharing};
+pub use relay::{Buffers, Drain, LinkEnd, Links, Relay};
 pub use router::{Counts, Router, Woken};
 pub use sessions::RelayId;

@@ -6,66 +6,59 @@
 //!               └───────── moved, or for the next shard ─┘
 //! ```
 //!
-//! - The relay has one [`Lane`] per shard in use. [`steering`] assigns requests to lanes, and
-//!   [`multi_shard`] coordinates those that span several. With a single shard, most requests bypass
-//!   the inbox. Changes to [`subscriptions`] go to all lanes at once.
+//! - The [`Client`] parses requests and orders replies, and there is one [`Lane`] per shard in use.
+//!   [`Steering`] assigns requests to lanes, although with a single shard, most requests bypass the
+//!   inbox. Changes to [`subscriptions`] go to all lanes at once.
 //! - A reply that changes the connection state is held until the server reports the new state, so
-//!   the [`context`] always matches the replies that the client has seen.
+//!   the [`Context`] always matches the replies that the client has seen.
 //! - A client that caches keys misses invalidations while it has no link. It is told to flush its
 //!   cache when the old link closes, and again when the new link is ready.
+//!
+//! [`Relay`] owns these parts, and runs them in a fixed order. The parts never call back into it.
+//! "The proxy's relay" in `ARCHITECTURE.md` lists the modules in the order of their dependencies.
 
 mod abandoned_writes;
 mod client;
 mod context;
-mod deadline;
 mod drain;
-mod failover;
-mod intake;
+mod env;
+mod frames;
 mod lane;
 mod lanes;
-mod lifecycle;
 mod link;
-mod login;
 mod merge;
-mod multi_shard;
-mod pipelines;
 mod place;
 mod pops;
 mod queue;
-mod redirect;
-mod refusal;
-mod reorder;
-mod replies;
 mod request;
-mod session;
 mod sharing;
 mod steering;
 mod subscriptions;
+mod words;
 
 use std::time::Duration;
 
-use pontoon_connection::protocol::PROXY;
+use bytes::BytesMut;
 use pontoon_kv::registry::RequestPolicy;
 
-pub(crate) use self::drain::DRAIN_TIME_MAX;
 use self::{
-    abandoned_writes::{Arrival, Hangup},
-    client::{Client, REPLY_BYTES_MAX},
+    abandoned_writes::{AbandonedWrites, Arrival, Hangup},
+    client::{Client, UNAUTHENTICATED_BYTES_MAX},
     lane::Lane,
     lanes::Lanes,
-    login::NO_AUTH,
-    place::is_word,
-    queue::InFlight,
-    request::PendingRequest,
-    steering::Mode,
+    request::{Kind, PendingRequest},
+    steering::Steering,
 };
-pub use self::{
-    client::Buffers,
-    drain::Drain,
-    link::LinkEnd,
-    pipelines::{PipelineLimits, Pipelines, Seat, Sharing},
+pub use self::{client::Buffers, drain::Drain, link::LinkEnd};
+pub(crate) use self::{
+    context::{Context, Identity},
+    drain::DRAIN_TIME_MAX,
+    env::Env,
+    frames::is_error,
+    link::{Link, Received},
+    sharing::{SHARED_BYTES_MAX, allows_sharing, shareable_read},
 };
-use crate::{Router, sessions::RelayId};
+use crate::{Router, barriers::Stamp, router::RouteId, sessions::RelayId};
 
 /// Limits on the number and size of unanswered requests, beyond which the client has to wait.
 const REQUESTS_MAX: u64 = 1024;
@@ -73,7 +66,7 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 16 << 20;
 
 /// How far the relay reads ahead while it isn't accepting requests, so that it notices when a
 /// blocked client disconnects.
-const READ_AHEAD_BYTES: usize = login::UNAUTHENTICATED_BYTES_MAX;
+const READ_AHEAD_BYTES: usize = UNAUTHENTICATED_BYTES_MAX;
 
 /// The state machine for one proxy client. See the [crate documentation](crate) for an overview.
 ///
@@ -85,18 +78,10 @@ const READ_AHEAD_BYTES: usize = login::UNAUTHENTICATED_BYTES_MAX;
 pub struct Relay {
     client: Client,
     lanes: Lanes,
-    mode: Mode,
-    /// Whether the client has accessed a key in a sharded cluster, which means that its handshake
-    /// is over.
-    has_used_keys: bool,
+    steering: Steering,
     arrival: Arrival,
+    /// Set once the client has closed its connection.
     hangup: Option<Box<Hangup>>,
-}
-
-/// The current time and the router, borrowed for one step of a relay.
-struct Env<'a> {
-    now: Duration,
-    router: &'a mut Router,
 }
 
 /// The server connections that a [`Relay`] needs: one per shard, plus one during a failover. The
@@ -111,15 +96,15 @@ impl Links<'_> {
     }
 }
 
+// Events.
 impl Relay {
     /// Creates the relay for a new client. `id` must be unique among the router's relays.
     pub fn new(id: RelayId) -> Relay {
         Relay {
             client: Client::new(id),
             lanes: Lanes::new(),
-            mode: Mode::Exclusive,
-            has_used_keys: false,
-            arrival: Arrival::Silent,
+            steering: Steering::default(),
+            arrival: Arrival::default(),
             hangup: None,
         }
     }
@@ -136,21 +121,23 @@ impl Relay {
                 self.review_lanes(env);
             }
             // The lanes pause at each subscription change, until all of them have reached it.
-            if !self.client.changes.are_pending() || !self.advance_oldest_change(env) {
+            if !self.client.subscription_changes().are_pending()
+                || !subscriptions::advance_oldest_change(&mut self.lanes, &mut self.client, env)
+            {
                 break;
             }
         }
 
         // 2. The replies may have dropped a link, ended the connection or completed a login. Each
         // of these decides whether more requests are accepted, and under which limits.
-        if self.client.context.has_redirect || env.router.client_ids.is_target(self.client.context.relay) {
+        if self.client.context().has_redirect() || env.router.client_ids.is_target(self.client.id()) {
             self.review_redirect(env);
         }
-        if self.client.lifecycle.is_aborting() {
+        if self.client.lifecycle().is_aborting() {
             self.disconnect(env);
         }
         if !self.is_authenticated() {
-            self.review_login(env);
+            self.review_login(env.router);
         }
 
         // 3. New requests join the lanes. The input limit applies to what remains unparsed, and a
@@ -159,25 +146,34 @@ impl Relay {
         if !self.is_authenticated() {
             self.limit_input(env);
         }
-        if self.client.lifecycle.ends_waits() {
-            self.end_wait(env);
+        if self.client.lifecycle().ends_waits() {
+            pops::end_wait(&mut self.lanes, &mut self.client, now);
         }
 
         // 4. Barriers depend on the requests in the lanes, and must be in place before any is sent.
-        if !matches!(self.arrival, Arrival::Clear) {
-            self.review_arrival(env);
+        if !self.arrival.is_clear() {
+            self.arrival.review(self.hangup.is_some(), &mut self.lanes, &self.client, env);
         }
-        if self.hangup.is_some() {
-            self.review_hangup(env);
+        if let Some(hangup) = &mut self.hangup {
+            match hangup.review(&self.lanes, &self.client, env) {
+                AbandonedWrites::Pending => {}
+                AbandonedWrites::Finished => self.end_writes(env),
+                AbandonedWrites::CutShort => {
+                    self.give_up(env);
+                    self.end_writes(env);
+                }
+            }
         }
 
         // 5. Sending opens links, so only afterwards is it known which lanes lack a login or have
         // requests in flight.
         self.lanes.active_mut().send(&self.client, env);
         if !env.router.is_unsharded() {
-            self.lanes.others_mut().iter_mut().for_each(|lane| lane.send(&self.client, env));
-            self.spread_login(env);
-            self.pause_early_lanes();
+            for lane in self.lanes.others_mut() {
+                lane.send(&self.client, env);
+            }
+            self.log_in_on_all_shards(env);
+            self.lanes.pause_early_lanes(&self.client);
         }
     }
 
@@ -191,17 +187,6 @@ impl Relay {
         self.lanes.iter().filter_map(|lane| lane.wake_at(now, router)).chain(hangup).min()
     }
 
-    /// Returns the client's input and output buffers.
-    #[inline]
-    pub fn buffers(&mut self) -> &mut Buffers {
-        &mut self.client.buffers
-    }
-
-    /// Returns both the client's buffers and the server connections that the relay needs.
-    pub fn ends(&mut self) -> (&mut Buffers, Links<'_>) {
-        (&mut self.client.buffers, Links(&mut self.lanes))
-    }
-
     /// Reports that link `id` was lost or couldn't be opened.
     pub fn on_link_lost(&mut self, id: u64, reason: &str, now: Duration, router: &mut Router) {
         let env = &mut Env { now, router };
@@ -210,46 +195,65 @@ impl Relay {
         }
     }
 
-    /// Whether the relay has refused all pending requests for a shard, and will keep refusing new
-    /// ones until [`on_input_idle`](Relay::on_input_idle).
-    pub(crate) fn is_refusing(&self) -> bool {
-        self.lanes.iter().any(|lane| lane.refusal.is_some())
-            && self.client.buffers.from_client.is_empty()
-            && self.client.inbox.is_empty()
-    }
-
     /// Reports that the client's socket has no more data to read for now.
     pub fn on_input_idle(&mut self) {
         // A refusal must reach the inbox, whose writes may have numbers of an expired session.
         if self.is_refusing() {
-            self.lanes.iter_mut().for_each(|lane| lane.refusal = None);
+            self.lanes.iter_mut().for_each(Lane::stop_refusing);
         }
     }
 
-    /// Whether the driver should close the client connection after flushing its output.
-    pub fn is_done(&self) -> bool {
-        self.client.lifecycle.is_closing() && self.requests().next().is_none()
+    /// Reports EOF from the client. The requests already received are still executed, and later
+    /// connections wait for the writes among them.
+    pub fn on_input_ended(&mut self, now: Duration) {
+        self.client.lifecycle_mut().on_input_ended();
+        self.hangup.get_or_insert_with(|| Box::new(Hangup::new(&self.lanes, &self.client, now)));
     }
 
-    /// Whether all requests are answered, and only the client's next one can give the relay more
-    /// work. It then needn't advance after a write to the client.
-    pub(crate) fn is_settled(&self) -> bool {
-        let Client { intake, reorder, buffers, .. } = &self.client;
-        intake.count == reorder.next
-            && buffers.from_client.is_empty()
-            && self.takes_replies()
-            && !self.client.context.listens()
+    /// Returns the next step of a drain that started at `began_at`. Call this right after advancing
+    /// the relay.
+    pub fn drain(&self, began_at: Duration, now: Duration) -> Drain {
+        drain::next_step(&self.lanes, &self.client, began_at, now)
+    }
+
+    /// Stops accepting requests. Keep advancing the relay until it [is done](Relay::is_done).
+    pub fn stop(&mut self) {
+        self.client.lifecycle_mut().drain();
+    }
+
+    /// Shuts the relay down and returns its sessions to the router, which fences any session with a
+    /// write that may still execute.
+    pub fn end(&mut self, now: Duration, router: &mut Router) {
+        self.lanes.active_mut().abandon_pop(&mut self.client, now);
+        self.client.unregister(router);
+        self.arrival.stop_waiting(router);
+        self.end_writes(&mut Env { now, router });
+    }
+}
+
+// Buffers, flow control and status, for the driver.
+impl Relay {
+    /// Returns the client's input and output buffers.
+    #[inline]
+    pub fn buffers(&mut self) -> &mut Buffers {
+        self.client.buffers_mut()
+    }
+
+    /// Returns both the client's buffers and the server connections that the relay needs.
+    pub fn ends(&mut self) -> (&mut Buffers, Links<'_>) {
+        (self.client.buffers_mut(), Links(&mut self.lanes))
     }
 
     /// Whether the driver should read from the client.
     pub fn takes_requests(&self) -> bool {
-        let Client { lifecycle, buffers, is_paused, .. } = &self.client;
+        let buffers = self.client.buffers();
+        let lifecycle = self.client.lifecycle();
         // Many clients send a whole pipeline before they read the first reply. Without unread
         // output, though, a pause ends by itself.
         let has_room = || {
             self.is_authenticated()
                 && !lifecycle.is_closing()
-                && if *is_paused {
+                && if self.client.is_paused() {
                     !buffers.to_client.is_empty()
                 } else {
                     self.has_room() || !self.takes_replies()
@@ -262,7 +266,29 @@ impl Relay {
 
     /// Whether the driver should read from the links.
     pub fn takes_replies(&self) -> bool {
-        self.client.takes_replies() && !self.lanes.active().withholds_pop(&self.client)
+        self.lanes.are_readable(&self.client)
+    }
+
+    /// Stops or resumes taking replies, depending on the proxy's memory. As with a slow client, the
+    /// pause doesn't count against any request or server. Advance the relay after it resumes.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.client.set_paused(is_paused);
+    }
+
+    /// Whether the next reply may contain popped elements. If so, the driver must check for EOF
+    /// from the client before passing on data from a server.
+    pub fn awaits_pop(&self) -> bool {
+        self.lanes.active().has_requeueable_pop()
+    }
+
+    /// Whether the client has logged in, or doesn't need to.
+    pub fn is_authenticated(&self) -> bool {
+        self.client.login().is_done()
+    }
+
+    /// Whether the driver should close the client connection after flushing its output.
+    pub fn is_done(&self) -> bool {
+        self.client.lifecycle().is_closing() && self.requests().next().is_none()
     }
 
     /// Returns the memory used by the relay's buffers and requests, in bytes.
@@ -270,72 +296,165 @@ impl Relay {
         self.client.bytes() + self.lanes.iter().map(Lane::bytes).sum::<usize>()
     }
 
-    /// Stops or resumes taking replies, depending on the proxy's memory. As with a slow client, the
-    /// pause doesn't count against any request or server. Advance the relay after it resumes.
-    pub fn set_paused(&mut self, is_paused: bool) {
-        self.client.is_paused = is_paused;
+    /// The bytes of unparsed requests, of requests on their way to servers, and of replies.
+    pub(crate) fn buffered_bytes(&self) -> [usize; 3] {
+        let Buffers { from_client, to_client } = self.client.buffers();
+        let to_servers = self.lanes.iter().map(|lane| lane.link().output_bytes()).sum();
+        let from_servers: usize = self.lanes.iter().map(|lane| lane.link().input_bytes()).sum();
+        [from_client.len(), to_servers, from_servers + self.client.reorder().bytes() + to_client.len()]
+    }
+
+    /// Whether the relay has refused all pending requests for a shard, and will keep refusing new
+    /// ones until [`on_input_idle`](Relay::on_input_idle).
+    pub(crate) fn is_refusing(&self) -> bool {
+        self.lanes.iter().any(Lane::is_refusing)
+            && self.client.buffers().from_client.is_empty()
+            && self.client.inbox().is_empty()
+    }
+
+    /// Whether all requests are answered, and only the client's next one can give the relay more
+    /// work. It then needn't advance after a write to the client.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.client.unanswered() == 0
+            && self.client.buffers().from_client.is_empty()
+            && self.takes_replies()
+            && !self.client.context().listens()
     }
 
     pub(crate) fn is_subscriber(&self) -> bool {
-        self.client.context.is_subscriber()
+        self.client.context().is_subscriber()
     }
 
     /// Whether the relay is waiting for the rest of a reply or message.
     pub(crate) fn has_partial_reply(&self) -> bool {
-        self.lanes.iter().any(|lane| !lane.is_paused && !lane.link.from_server.is_empty())
+        self.lanes.iter().any(|lane| !lane.is_paused() && lane.link().input_bytes() > 0)
     }
 
-    /// The bytes of unparsed requests, of requests on their way to servers, and of replies.
-    pub(crate) fn buffered_bytes(&self) -> [usize; 3] {
-        let Client { buffers, reorder, .. } = &self.client;
-        let to_servers = self.lanes.iter().map(|lane| lane.link.to_server.len()).sum();
-        let from_servers: usize = self.lanes.iter().map(|lane| lane.link.from_server.len()).sum();
-        [buffers.from_client.len(), to_servers, from_servers + reorder.bytes + buffers.to_client.len()]
+    /// Returns the user's name if a server has refused a login since the last call.
+    pub(crate) fn take_refused_user(&mut self) -> Option<Box<str>> {
+        self.client.login_mut().take_refused_user()
+    }
+}
+
+// Auto-pipelining, in which short reads bypass the relay.
+impl Relay {
+    /// The connection state that a shared pipeline has to match.
+    pub(crate) fn context(&self) -> &Context {
+        self.client.context()
     }
 
-    /// Iterates over the unanswered requests, starting with the active lane and ending with the
-    /// inbox.
-    fn requests(&self) -> impl Iterator<Item = &PendingRequest> {
-        self.lanes.iter().flat_map(|lane| lane.queue.iter()).chain(self.client.inbox.iter())
+    /// The time of the client's latest request.
+    pub(crate) fn last_request_at(&self) -> Duration {
+        self.client.intake().received_at()
     }
 
-    fn is_drained(&self) -> bool {
-        self.lanes.iter().all(|lane| lane.queue.is_empty())
+    /// Returns when a read on the client's own link last qualified it for sharing its reads.
+    pub(crate) fn sharing_verified_at(&self) -> Option<Duration> {
+        self.client.sharing().verified_at()
     }
 
-    #[inline]
-    fn has_room(&self) -> bool {
-        let Client { intake, inbox, reorder, .. } = &self.client;
-        let mut bytes = inbox.bytes() + self.lanes.active().queue.bytes();
-        for lane in self.lanes.others() {
-            bytes += lane.queue.bytes();
+    /// Whether the relay is waiting for a single read, which a pipeline might have carried.
+    pub(crate) fn awaits_lone_read(&self) -> bool {
+        let queue = self.lanes.active().queue();
+        queue.sent() == 1 && queue.first().is_some_and(|first| first.kind == Kind::QuickRead)
+    }
+
+    /// Returns the route on which the client's next reads may be shared. This holds only until the
+    /// relay gets another event.
+    pub(crate) fn shareable_route(&self, now: Duration, router: &Router) -> Option<RouteId> {
+        let lane = self.lanes.active();
+        let route = lane.link().route()?;
+        let may_share = self.is_settled()
+            && self.client.buffers().to_client.is_empty()
+            && self.client.lifecycle().is_open()
+            && self.client.context().tracking().is_none()
+            && self.arrival.is_clear()
+            && lane.link().is_ready()
+            && lane.link().output_bytes() == 0
+            && lane.transaction().is_empty()
+            && !lane.is_refusing()
+            && allows_sharing(route, now, router);
+        may_share.then_some(route)
+    }
+
+    /// Takes over from a shared pipeline. The client's last read arrived at `read_at`, and the
+    /// relay sends it again if it's `unanswered`.
+    pub(crate) fn on_sharing_ended(&mut self, read_at: Duration, unanswered: Option<BytesMut>) {
+        self.client.on_sharing_ended(read_at, unanswered);
+    }
+}
+
+// The steps of `advance`.
+impl Relay {
+    /// Processes input on the inactive lanes, and updates all lanes after context or shard changes.
+    fn review_lanes(&mut self, env: &mut Env) {
+        let Relay { client, lanes, steering, .. } = self;
+        if client.context().listens() {
+            lanes.add_missing(client, env.router);
         }
-        intake.count - reorder.next < REQUESTS_MAX && self.client.fits(bytes, REQUEST_BYTES_MAX)
+        for lane in lanes.others_mut() {
+            lane.receive(client, env);
+        }
+        let context_changes = client.take_context_changes();
+        // An independent transaction changes no context, but may bring its first report.
+        if steering.is_exclusive() {
+            for words in &context_changes {
+                for lane in lanes.others_mut() {
+                    lane.follow_context_change(words, client, env.now);
+                }
+            }
+        }
+        if client.context().has_redirect() {
+            client.lifecycle_mut().abort();
+        }
+        let pin = env.router.pins.get(client.context().database());
+        for lane in lanes.iter_mut() {
+            lane.review_shard(pin, client, env);
+        }
+    }
+
+    /// Keeps the two ends of a `REDIRECT` on the same server, or else disconnects the client.
+    #[cold]
+    fn review_redirect(&mut self, env: &mut Env) {
+        let client = &mut self.client;
+        let lane = self.lanes.active_mut();
+        client.on_redirect();
+        if client.follow_redirect_target(env.router) {
+            lane.drop_link(client, env.now);
+        }
+        env.router.client_ids.set_down(client.id(), !lane.link().is_restored());
+        client.flush_redirected_cache(env.router);
+        if lane.link().is_down()
+            && !client.redirect().survives_failover(client.context(), &env.router.client_ids)
+        {
+            self.disconnect(env);
+        }
+    }
+
+    #[cold]
+    fn review_login(&mut self, router: &Router) {
+        let needs_none = !router.has_password
+            || self.lanes.iter().any(|lane| lane.link().is_ready() && !lane.link().is_anonymous());
+        if needs_none || self.client.context().has_login() {
+            self.client.login_mut().accept();
+        }
     }
 
     fn receive_requests(&mut self, env: &mut Env) {
         loop {
             let mut is_direct = env.router.is_unsharded()
-                && self.client.inbox.is_empty()
-                && !self.client.multi_shard.is_gathering()
-                && !self.client.changes.are_pending();
+                && self.client.inbox().is_empty()
+                && !self.client.gather().is_active()
+                && !self.client.subscription_changes().are_pending();
             while self.has_room()
                 && self.client.takes_replies()
-                && let Some(mut request) = self.client.intake.next(
-                    &mut self.client.buffers.from_client,
-                    &mut self.client.lifecycle,
-                    env,
-                )
+                && let Some(request) = self.client.next_request(env)
             {
-                if !self.is_authenticated() && is_word(&request.words, 0, PROXY) {
-                    request.answer(NO_AUTH);
-                }
                 is_direct &= !request.scope.is_wide();
                 if is_direct {
-                    self.lanes.active_mut().queue.push(request);
-                    self.lanes.active_mut().on_request(&mut self.client, env);
+                    self.lanes.active_mut().push(request, &mut self.client, env);
                 } else {
-                    self.client.inbox.push(request);
+                    self.client.inbox_mut().push(request);
                 }
             }
             if is_direct {
@@ -343,8 +462,8 @@ impl Relay {
             }
             // Requests that need no server make room for others.
             let was_full = !self.has_room();
-            self.steer(env);
-            if self.client.lifecycle.is_aborting() {
+            self.steering.steer(&mut self.lanes, &mut self.client, env);
+            if self.client.lifecycle().is_aborting() {
                 return self.disconnect(env);
             }
             if !was_full || !self.has_room() {
@@ -353,15 +472,33 @@ impl Relay {
         }
     }
 
-    /// Pauses the lanes that are ahead of the others in confirming a subscription change, and those
-    /// that are ahead of the next reply once the reorder buffer is full.
-    fn pause_early_lanes(&mut self) {
-        let Client { reorder, .. } = &self.client;
-        let is_next = |lane: &Lane| lane.queue.first().is_some_and(|first| first.position == reorder.next);
-        let is_full = reorder.bytes >= REPLY_BYTES_MAX && self.lanes.iter().any(is_next);
-        for lane in self.lanes.iter_mut() {
-            lane.is_paused =
-                lane.held_state().is_some() || is_full && lane.queue.sent() > 0 && !is_next(lane);
+    /// Handles an incomplete request that fills the input of an unauthenticated client.
+    #[cold]
+    fn limit_input(&mut self, env: &mut Env) {
+        while self.client.buffers().from_client.len() >= UNAUTHENTICATED_BYTES_MAX
+            && self.takes_replies()
+            && !self.client.lifecycle().is_closing()
+            && self.requests().next().is_none()
+        {
+            self.client.on_oversized_request(env.now);
+            self.steering.steer(&mut self.lanes, &mut self.client, env);
+        }
+    }
+
+    /// Authenticates the client on every shard up front, because its password may change later.
+    fn log_in_on_all_shards(&mut self, env: &mut Env) {
+        if !self.steering.has_used_keys()
+            || !self.client.context().has_login()
+            || self.client.gather().is_active()
+            || self.client.subscription_changes().are_pending()
+        {
+            return;
+        }
+        self.lanes.add_missing(&mut self.client, env.router);
+        for lane in self.lanes.others_mut() {
+            if lane.link().is_unused() && !env.router.shard(lane.shard()).is_down() {
+                lane.open_link(&self.client, env);
+            }
         }
     }
 
@@ -369,32 +506,54 @@ impl Relay {
     /// have had an effect, because many clients retry the unanswered ones.
     #[cold]
     fn disconnect(&mut self, env: &mut Env) {
-        self.lanes.active_mut().abandon_pop(&mut self.client, env);
+        self.lanes.active_mut().abandon_pop(&mut self.client, env.now);
         for lane in self.lanes.iter_mut() {
-            lane.drop_link(&mut self.client, env.now, InFlight::MayHaveRun);
+            lane.drop_link(&mut self.client, env.now);
         }
         let uncertain =
             self.requests().filter(|it| it.is_uncertain() && it.kind.writes() && !it.kind.blocks());
-        let end = uncertain.map(|request| request.position + 1).fold(self.client.reorder.end, u64::max);
-        self.lanes.iter_mut().for_each(|lane| lane.queue.truncate(end));
-        self.client.changes.truncate(end);
-        self.client.inbox.truncate(end);
+        let end = uncertain.map(|request| request.position + 1).fold(self.client.reorder().end(), u64::max);
+        for lane in self.lanes.iter_mut() {
+            lane.truncate(end);
+        }
+        self.client.subscription_changes_mut().truncate(end);
+        self.client.inbox_mut().truncate(end);
         self.give_up(env);
     }
 
     /// Stops accepting requests and fails all pending ones.
     fn give_up(&mut self, env: &mut Env) {
-        self.client.lifecycle.close();
-        for lane in self.lanes.iter_mut() {
-            lane.refuse_all(&mut self.client, env);
-        }
-        while self.advance_oldest_change(env) {}
-        while let Some(first) = self.client.inbox.first_mut() {
+        let Relay { client, lanes, .. } = self;
+        client.lifecycle_mut().close();
+        lanes.refuse_all(client, env);
+        while subscriptions::advance_oldest_change(lanes, client, env) {}
+        while !client.inbox().is_empty() {
+            let mut request = client.inbox_mut().pop();
             // No further shard is visited.
-            first.policy = RequestPolicy::Key;
-            self.lanes.active_mut().queue.push(self.client.inbox.pop());
-            self.lanes.active_mut().refuse_all(&mut self.client, env);
+            request.policy = RequestPolicy::Key;
+            lanes.active_mut().refuse(request, client, env);
         }
-        self.client.lifecycle.on_aborted();
+        client.lifecycle_mut().on_aborted();
+    }
+
+    /// Lowers the relay's barriers, and returns its sessions to the router.
+    fn end_writes(&mut self, env: &mut Env) {
+        let closed = match &mut self.hangup {
+            Some(hangup) => hangup.lower_barriers(env.router),
+            None => Stamp(env.now, Some(self.client.id())),
+        };
+        for lane in self.lanes.iter_mut() {
+            lane.end_session(closed, env.router);
+        }
+    }
+
+    fn requests(&self) -> impl Iterator<Item = &PendingRequest> {
+        self.lanes.requests(&self.client)
+    }
+
+    #[inline]
+    fn has_room(&self) -> bool {
+        let bytes = self.client.inbox().bytes() + self.lanes.request_bytes();
+        self.client.unanswered() < REQUESTS_MAX && self.client.login().allows(bytes, REQUEST_BYTES_MAX)
     }
 }

@@ -21,9 +21,12 @@ use pontoon_resp::cluster::{Pins, ShardId, Shards, Slot};
 use tracing::{info, warn};
 
 pub use self::report::Counts;
+use self::shard::Availability;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
-use self::{client_ids::ClientIds, shard::Availability};
-pub(crate) use self::{client_ids::LinkPlace, report::register_metric};
+pub(crate) use self::{
+    client_ids::{ClientIds, LinkPlace},
+    report::register_metric,
+};
 use crate::{
     logins::Logins,
     scripts::Scripts,

@@ -1,35 +1,58 @@
-//! The client-facing state of a relay, shared by all of its lanes.
+//! The client's side of a relay, which all of its lanes share.
+//!
+//! ```text
+//!   from_client ──► intake ──► inbox ──► (lanes)
+//!                                ▲          │ replies
+//!                     next shard └─ gather ◄┤
+//!                                     │     ├─► splits
+//!                                     ▼     ▼     │
+//!   to_client ◄───────────────────── reorder ◄────┘
+//! ```
+//!
+//! [`Client`] knows nothing about lanes or links. It lends out the parts that guard their own
+//! invariants, such as the inbox. The others have to change together, so they are read-only, and
+//! change only through its methods.
 
-use std::time::Duration;
+mod gather;
+mod intake;
+mod lifecycle;
+mod login;
+mod redirect;
+mod reorder;
+mod scripts;
+mod splits;
+mod subscription_changes;
+
+use std::{mem, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_resp::cluster::ShardId;
+use pontoon_connection::protocol::{PROXY, ReportedState};
+use pontoon_kv::registry::ResponsePolicy;
+use pontoon_resp::cluster::Slot;
 
-use super::{
-    Env,
-    context::{Context, QUEUED},
-    intake::Intake,
-    lifecycle::Lifecycle,
-    login::{Login, UNAUTHENTICATED_BYTES_MAX},
-    merge::{advise_split, is_error},
-    multi_shard::MultiShard,
-    place::{Scope, is_word},
-    queue::Queue,
-    redirect::Redirect,
-    reorder::{INVALIDATE_ALL, Reorder, joined},
-    request::PendingRequest,
-    subscriptions::Changes,
+use self::{
+    gather::Gather, intake::Intake, lifecycle::Lifecycle, login::Login, redirect::Redirect, reorder::Reorder,
+    scripts::ClientScripts, splits::Splits, subscription_changes::SubscriptionChanges,
 };
-use crate::{RelayId, Router, scripts::Scripts};
+pub(super) use self::{
+    login::{UNAUTHENTICATED_BYTES_MAX, pending_login},
+    subscription_changes::Change,
+};
+use super::{
+    context::Context,
+    env::Env,
+    frames::{INVALIDATE_ALL, INVALIDATE_ALL_MESSAGE, NO_AUTH, QUEUED, is_error, joined},
+    merge::advise_split,
+    queue::Queue,
+    request::{Kind, PendingRequest, Scope},
+    sharing::Eligibility,
+    words::is_word,
+};
+use crate::{RelayId, Router};
 
 /// The relay stops reading from servers once this many reply bytes are unread or waiting to be
 /// reordered.
 pub(super) const REPLY_BYTES_MAX: usize = 16 << 20;
-
-pub(super) const UNKNOWN: Bytes = Bytes::from_static(
-    b"-UNKNOWN the proxy got no result from the cluster: the request may have been executed, or may \
-     still be; check the data before retrying\r\n",
-);
 
 /// The buffers between a relay and its client's socket.
 #[derive(Debug, Default)]
@@ -40,32 +63,32 @@ pub struct Buffers {
     pub to_client: BytesMut,
 }
 
+/// Parses a client's requests, and passes on their replies in order.
+///
+/// Invariant: the context matches the replies that have been passed on.
 #[derive(Debug)]
 pub(super) struct Client {
-    pub(super) buffers: Buffers,
-    pub(super) intake: Intake,
+    buffers: Buffers,
+    intake: Intake,
     /// Requests that haven't been assigned to a lane.
-    pub(super) inbox: Queue,
-    pub(super) reorder: Reorder,
-    pub(super) context: Context,
-    pub(super) multi_shard: MultiShard,
-    pub(super) changes: Changes,
-    /// The scripts that this client sent with `EVAL`. A script is recorded before any server has
-    /// checked it, so other clients must not see it.
-    pub(super) scripts: Scripts,
-    pub(super) lifecycle: Lifecycle,
-    pub(super) login: Login,
-    /// The user in the latest refused login, until the driver has logged it.
-    pub(super) refused_user: Option<Box<str>>,
-    pub(super) redirect: Option<Redirect>,
-    /// Whether a cache behind a `REDIRECT` may have missed an invalidation.
-    pub(super) is_redirect_stale: bool,
-    /// When the client last proved that its reads may be [shared](super::sharing).
-    pub(super) proved_at: Option<Duration>,
-    /// See [`Relay::set_paused`](super::Relay::set_paused).
-    pub(super) is_paused: bool,
+    inbox: Queue,
+    reorder: Reorder,
+    gather: Gather,
+    splits: Splits,
+    subscription_changes: SubscriptionChanges,
+    context: Context,
+    /// The requests that have changed the context on one link, and not yet on the others.
+    context_changes: Vec<Vec<Bytes>>,
+    scripts: ClientScripts,
+    lifecycle: Lifecycle,
+    login: Login,
+    redirect: Redirect,
+    sharing: Eligibility,
+    /// See [`Relay::set_paused`](crate::Relay::set_paused).
+    is_paused: bool,
 }
 
+// Access to the parts.
 impl Client {
     pub(super) fn new(id: RelayId) -> Client {
         Client {
@@ -73,52 +96,195 @@ impl Client {
             intake: Intake::new(),
             inbox: Queue::default(),
             reorder: Reorder::default(),
+            gather: Gather::default(),
+            splits: Splits::default(),
+            subscription_changes: SubscriptionChanges::default(),
             context: Context::new(id),
-            multi_shard: MultiShard::new(),
-            changes: Changes::default(),
-            scripts: Scripts::default(),
+            context_changes: Vec::new(),
+            scripts: ClientScripts::default(),
             lifecycle: Lifecycle::OPEN,
-            login: Login::Missing,
-            refused_user: None,
-            redirect: None,
-            is_redirect_stale: false,
-            proved_at: None,
+            login: Login::default(),
+            redirect: Redirect::default(),
+            sharing: Eligibility::default(),
             is_paused: false,
         }
     }
 
-    pub(super) fn takes_replies(&self) -> bool {
-        !self.is_paused && self.fits(self.buffers.to_client.len(), REPLY_BYTES_MAX)
+    pub(super) fn id(&self) -> RelayId {
+        self.context.relay()
     }
 
-    /// Whether `bytes` is below `bytes_max`, or below the lower limit for an unauthenticated
-    /// client.
+    pub(super) fn buffers(&self) -> &Buffers {
+        &self.buffers
+    }
+
+    pub(super) fn buffers_mut(&mut self) -> &mut Buffers {
+        &mut self.buffers
+    }
+
+    pub(super) fn inbox(&self) -> &Queue {
+        &self.inbox
+    }
+
+    pub(super) fn inbox_mut(&mut self) -> &mut Queue {
+        &mut self.inbox
+    }
+
+    pub(super) fn lifecycle(&self) -> &Lifecycle {
+        &self.lifecycle
+    }
+
+    pub(super) fn lifecycle_mut(&mut self) -> &mut Lifecycle {
+        &mut self.lifecycle
+    }
+
+    pub(super) fn login(&self) -> &Login {
+        &self.login
+    }
+
+    pub(super) fn login_mut(&mut self) -> &mut Login {
+        &mut self.login
+    }
+
+    pub(super) fn subscription_changes(&self) -> &SubscriptionChanges {
+        &self.subscription_changes
+    }
+
+    pub(super) fn subscription_changes_mut(&mut self) -> &mut SubscriptionChanges {
+        &mut self.subscription_changes
+    }
+
+    pub(super) fn intake(&self) -> &Intake {
+        &self.intake
+    }
+
+    pub(super) fn reorder(&self) -> &Reorder {
+        &self.reorder
+    }
+
+    pub(super) fn gather(&self) -> &Gather {
+        &self.gather
+    }
+
+    pub(super) fn context(&self) -> &Context {
+        &self.context
+    }
+
+    pub(super) fn scripts(&self) -> &ClientScripts {
+        &self.scripts
+    }
+
+    pub(super) fn redirect(&self) -> &Redirect {
+        &self.redirect
+    }
+
+    pub(super) fn sharing(&self) -> &Eligibility {
+        &self.sharing
+    }
+}
+
+// Flow control.
+impl Client {
+    /// Number of requests whose replies haven't been passed on.
     #[inline]
-    pub(super) fn fits(&self, bytes: usize, bytes_max: usize) -> bool {
-        bytes < UNAUTHENTICATED_BYTES_MAX || bytes < bytes_max && self.login == Login::Done
+    pub(super) fn unanswered(&self) -> u64 {
+        self.intake.count() - self.reorder.next()
     }
 
+    /// Whether the client has room for more replies.
+    pub(super) fn takes_replies(&self) -> bool {
+        !self.is_paused && self.login.allows(self.buffers.to_client.len(), REPLY_BYTES_MAX)
+    }
+
+    /// Whether the proxy's memory limit is keeping the relay from taking replies.
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
+    }
+
+    /// Returns the memory used on the client's side of the relay.
     pub(super) fn bytes(&self) -> usize {
         let requests = self.buffers.from_client.len() + self.intake.bytes() + self.inbox.bytes();
-        requests
-            + self.buffers.to_client.len()
-            + self.reorder.bytes
-            + self.context.bytes()
-            + self.scripts.bytes()
+        let replies = self.buffers.to_client.len() + self.reorder.bytes();
+        requests + replies + self.context.bytes() + self.scripts.bytes()
+    }
+}
+
+// Requests.
+impl Client {
+    /// Parses the next request, which the caller must add to the inbox or a lane.
+    #[inline]
+    pub(super) fn next_request(&mut self, env: &Env) -> Option<PendingRequest> {
+        let mut request = self.intake.next(&mut self.buffers.from_client, &mut self.lifecycle, env)?;
+        if !self.login.is_done() && is_word(&request.words, 0, PROXY) {
+            request.answer(NO_AUTH);
+        }
+        Some(request)
     }
 
+    /// Handles a request that is too large for an unauthenticated client. The first call queues a
+    /// silent `PING`, whose link reveals whether a login is needed. The second refuses the client.
+    pub(super) fn on_oversized_request(&mut self, now: Duration) {
+        let mut request = self.intake.insert(vec!["PING".into()], now);
+        if self.login.begin_probe() {
+            request.wants_reply = false;
+        } else {
+            request.answer(NO_AUTH);
+            self.lifecycle.close();
+        }
+        self.inbox.push(request);
+    }
+
+    /// Resumes after reads that bypassed the relay, the last of which arrived at `read_at`. If that
+    /// read is `unanswered`, it goes back to the front of the input.
+    pub(super) fn on_sharing_ended(&mut self, read_at: Duration, unanswered: Option<BytesMut>) {
+        self.intake.on_shared_read(read_at, unanswered.is_some());
+        if let Some(mut input) = unanswered {
+            input.extend_from_slice(&self.buffers.from_client);
+            self.buffers.from_client = input;
+        }
+    }
+
+    /// Replaces the inbox's first request by one for each of its slots.
+    pub(super) fn split_first(&mut self, policy: ResponsePolicy) {
+        let parts = self.splits.split(self.inbox.pop(), policy);
+        for part in parts.into_iter().rev() {
+            self.inbox.push_first(part);
+        }
+    }
+
+    /// Records that a request has been assigned to the lane of its shard.
+    pub(super) fn on_assigned(&mut self, request: &PendingRequest) {
+        if let Scope::Every(_) = request.scope {
+            self.gather.begin();
+        } else {
+            self.scripts.on_assigned(request);
+        }
+    }
+}
+
+// Replies and pushes.
+impl Client {
     /// Takes one shard's replies to a request.
     #[inline]
     pub(super) fn finish(&mut self, request: &mut PendingRequest, replies: &[Bytes], env: &mut Env) {
         let may_be_recorded = request.may_be_recorded();
-        self.review_sharing(request, &replies[0], env.now);
+        self.sharing.on_reply(request, &replies[0], env.now);
         if !env.router.is_unsharded() && !is_error(&replies[0]) && replies[0] != QUEUED {
-            self.note_script(request, env.router);
+            self.scripts.on_executed(request, env.router);
         }
         match request.scope {
             Scope::Every(policy) => self.on_visit(request.take(), policy, joined(replies), env),
-            Scope::Part(index) => self.on_part(request, index, replies[0].clone()),
-            Scope::Copy => self.changes.on_copy_ended(request, &replies[0], env.router),
+            Scope::Part(index) => {
+                let whole = self.splits.on_reply(request, index, replies[0].clone(), &mut self.reorder);
+                if let Some(whole) = whole {
+                    self.reply(request, &[whole]);
+                }
+            }
+            Scope::Copy => self.subscription_changes.on_copy_ended(request, &replies[0], env.router),
             _ if is_error(&replies[0])
                 && let Some(advised) = advise_split(&replies[0], &request.words) =>
             {
@@ -132,41 +298,128 @@ impl Client {
         }
     }
 
-    #[inline]
-    pub(super) fn reply(&mut self, request: &PendingRequest, replies: &[Bytes]) {
-        let wanted = &replies[usize::from(!request.wants_reply)..];
-        self.reorder.pass(request.position, wanted, &mut self.buffers.to_client);
+    /// Ends the oldest subscription change with this reply.
+    pub(super) fn finish_oldest_change(&mut self, reply: Bytes) {
+        let request = self.subscription_changes.pop_oldest();
+        self.reply(&request, &[reply]);
     }
 
+    /// Handles a `MOVED` which reveals that a request for all shards concerns a pinned database.
+    pub(super) fn on_visit_moved(
+        &mut self,
+        mut request: PendingRequest,
+        policy: ResponsePolicy,
+        pin: Slot,
+        env: &mut Env,
+    ) {
+        if self.gather.has_visited() {
+            // Only the database's shard can have answered.
+            self.end_gather(&request, policy, env);
+        } else {
+            self.gather.cancel();
+            request.narrow();
+            self.inbox.push_first(request.for_slot(pin));
+        }
+    }
+
+    /// Passes on pub/sub messages, or other pushes that needn't be ordered with held replies.
+    pub(super) fn pass_messages(&mut self, messages: &[u8]) {
+        self.buffers.to_client.extend_from_slice(messages);
+    }
+
+    /// Passes on an invalidation, and repeats it after any replies that it overtakes.
     pub(super) fn pass_invalidation(&mut self, push: Bytes) {
         self.reorder.invalidate(push, &mut self.buffers.to_client);
     }
 
     /// Tells a client that caches keys to forget them all.
     pub(super) fn invalidate_cache(&mut self) {
-        self.is_redirect_stale |= self.context.has_redirect;
-        if self.context.has_cache {
+        if self.context.has_redirect() {
+            self.redirect.mark_stale();
+        }
+        if self.context.has_cache() {
             self.pass_invalidation(INVALIDATE_ALL);
         }
     }
 
-    /// Records that a shard has executed a request, which may be a script.
-    fn note_script(&mut self, PendingRequest { words, shard, .. }: &PendingRequest, router: &mut Router) {
-        if is_word(words, 0, "evalsha") {
-            self.scripts.on_executed(&words[1], *shard);
-            router.scripts.on_executed(&words[1], *shard);
-        } else if is_word(words, 0, "eval") {
-            // The request may have come before the proxy knew of any split.
-            self.scripts.insert(&words[1], [*shard].into());
+    #[inline]
+    fn reply(&mut self, request: &PendingRequest, replies: &[Bytes]) {
+        let wanted = &replies[usize::from(!request.wants_reply)..];
+        self.reorder.pass(request.position, wanted, &mut self.buffers.to_client);
+    }
+
+    /// Takes one shard's reply to a request for all shards, and goes on to the next shard.
+    fn on_visit(&mut self, mut request: PendingRequest, policy: ResponsePolicy, reply: Bytes, env: &mut Env) {
+        match self.gather.on_reply(&request, policy, reply, &mut self.reorder, env.router) {
+            Some(next) => {
+                (request.kind, _) = Kind::of(&request.words);
+                self.inbox.push_first(request.for_slot(next));
+            }
+            None => self.end_gather(&request, policy, env),
         }
     }
 
-    /// Rewrites an `EVALSHA` as an `EVAL` if the shard may not have the script.
-    pub(super) fn with_script(&self, words: &[Bytes], shard: ShardId, router: &Router) -> Option<Vec<Bytes>> {
-        let names = [("evalsha", "EVAL"), ("evalsha_ro", "EVAL_RO")];
-        let (_, name) = names.into_iter().find(|(by_name, _)| is_word(words, 0, by_name))?;
-        let sha1 = words.get(1)?;
-        let text = self.scripts.missing(sha1, shard).or_else(|| router.scripts.missing(sha1, shard))?;
-        Some([&[name.into(), text.clone()], &words[2..]].concat())
+    fn end_gather(&mut self, request: &PendingRequest, policy: ResponsePolicy, env: &mut Env) {
+        let gathered = self.gather.end(request, policy, &mut self.reorder, env.now);
+        self.reply(request, std::slice::from_ref(&gathered.reply));
+        if !is_error(&gathered.reply) {
+            self.scripts.on_broadcast(&request.words, gathered.reached_only, env.router);
+        }
+        if let Some(state) = gathered.state {
+            self.context.on_state(state);
+        }
+    }
+}
+
+// The connection state.
+impl Client {
+    /// Applies a server's report of the connection state. If other links have yet to follow,
+    /// `cause` is the request that preceded the report.
+    pub(super) fn on_state(&mut self, state: ReportedState, cause: Option<Vec<Bytes>>) {
+        let has_changed = self.context.on_state(state);
+        if let Some(words) = cause
+            && (has_changed || is_word(&words, 0, "reset"))
+        {
+            self.context_changes.push(words);
+        }
+    }
+
+    /// Keeps a report until the request that is visiting all shards has finished.
+    pub(super) fn hold_state(&mut self, state: ReportedState) {
+        self.gather.hold_state(state);
+    }
+
+    /// Takes the requests that have changed the context on one link, and not yet on the others.
+    pub(super) fn take_context_changes(&mut self) -> Vec<Vec<Bytes>> {
+        mem::take(&mut self.context_changes)
+    }
+
+    /// Records that the connection is one end of a `REDIRECT`.
+    pub(super) fn on_redirect(&mut self) {
+        self.context.on_redirect();
+    }
+
+    /// Tracks the target of the client's `REDIRECT`. Returns whether the client must drop its link,
+    /// because the target's link has changed.
+    pub(super) fn follow_redirect_target(&mut self, router: &mut Router) -> bool {
+        self.redirect.follow_target(&self.context, &mut router.client_ids)
+    }
+
+    /// Empties the cache behind a `REDIRECT` if either end may have missed an invalidation.
+    pub(super) fn flush_redirected_cache(&mut self, router: &mut Router) {
+        if !self.redirect.propagate_flush(self.context.relay(), &mut router.client_ids) {
+            return;
+        }
+        if self.context.is_resp3() {
+            self.pass_invalidation(INVALIDATE_ALL);
+        } else if self.context.is_subscriber() {
+            self.pass_invalidation(INVALIDATE_ALL_MESSAGE);
+        }
+    }
+
+    /// Removes the client from the router's tables of client ids and redirects.
+    pub(super) fn unregister(&mut self, router: &mut Router) {
+        self.redirect.end(self.context.relay(), &mut router.client_ids);
+        router.client_ids.on_end(self.context.relay());
     }
 }

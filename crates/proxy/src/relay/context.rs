@@ -20,31 +20,27 @@ use pontoon_resp::{
 };
 
 use super::{
-    intake::{hello_version, is_tracking, redirect_at},
-    place::{is_word, slot_of},
-    request,
+    frames::QUEUED,
+    words::{self, hello_version, is_tracking, is_word, redirect_at, slot_of},
 };
 use crate::{logins::LoginDigest, router::Route, sessions::RelayId};
-
-pub(super) const QUEUED: &[u8] = b"+QUEUED\r\n";
 
 /// The accumulated connection state that applies to all of a client's links. See [`ReportedState`]
 /// for most fields.
 #[derive(Debug, Default)]
-pub(super) struct Context {
-    pub(super) relay: RelayId,
+pub(crate) struct Context {
+    relay: RelayId,
     login: Vec<Bytes>,
     requests: Vec<Vec<Bytes>>,
-    pub(super) database: u8,
+    database: u8,
     subscriptions: Set,
-    pub(super) has_cache: bool,
-    /// Whether the connection is one end of a [`REDIRECT`](super::redirect), or once was.
-    pub(super) has_redirect: bool,
+    has_cache: bool,
+    has_redirect: bool,
 }
 
 /// The part of a [`Context`] that determines the reply to a read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Identity {
+pub(crate) struct Identity {
     login: Vec<Bytes>,
     database: u8,
     is_resp3: bool,
@@ -74,7 +70,7 @@ impl Context {
         Context { relay, ..Context::default() }
     }
 
-    pub(super) fn with_identity(relay: RelayId, Identity { login, database, is_resp3 }: Identity) -> Context {
+    pub(crate) fn with_identity(relay: RelayId, Identity { login, database, is_resp3 }: Identity) -> Context {
         let hello = ["HELLO", if is_resp3 { "3" } else { "2" }, "SETNAME", "pontoon-auto-pipeline"];
         let mut requests = vec![hello.map(Bytes::from).into()];
         if database != 0 {
@@ -83,7 +79,31 @@ impl Context {
         Context { login, requests, database, ..Context::new(relay) }
     }
 
-    pub(super) fn identity(&self) -> Identity {
+    /// The relay, or the shared pipeline, that owns this context.
+    pub(crate) fn relay(&self) -> RelayId {
+        self.relay
+    }
+
+    pub(crate) fn database(&self) -> u8 {
+        self.database
+    }
+
+    /// Whether the client caches keys, and receives their invalidations on this connection.
+    pub(super) fn has_cache(&self) -> bool {
+        self.has_cache
+    }
+
+    /// Whether the connection is one end of a `REDIRECT`, or once was.
+    pub(super) fn has_redirect(&self) -> bool {
+        self.has_redirect
+    }
+
+    /// Records that the connection is one end of a `REDIRECT`.
+    pub(super) fn on_redirect(&mut self) {
+        self.has_redirect = true;
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
         Identity { login: self.login.clone(), database: self.database, is_resp3: self.is_resp3() }
     }
 
@@ -124,7 +144,7 @@ impl Context {
         !self.login.is_empty()
     }
 
-    pub(super) fn login_digest(&self) -> Option<LoginDigest> {
+    pub(crate) fn login_digest(&self) -> Option<LoginDigest> {
         let [_, name, password] = &self.login[..] else { return None };
         Some(LoginDigest::new(name, password))
     }
@@ -160,7 +180,7 @@ impl Context {
 
     /// Returns the requests that restore this state on a new link. Subscriptions resume after
     /// `position`.
-    pub(super) fn requests(&self, position: Position) -> impl Iterator<Item = Vec<Bytes>> {
+    pub(crate) fn requests(&self, position: Position) -> impl Iterator<Item = Vec<Bytes>> {
         let names = self.subscriptions.elements.iter().flatten().cloned();
         let renewal: Vec<Bytes> = [position.0.to_string().into()].into_iter().chain(names).collect();
         [self.login.clone()]
@@ -189,7 +209,7 @@ impl Transaction {
             return;
         }
         if reply == QUEUED {
-            self.queued_bytes += request::bytes(words);
+            self.queued_bytes += words::bytes(words);
             self.queued.push(copies(words));
         } else {
             // If this wasn't a refusal, the state report that follows corrects it.
@@ -257,8 +277,8 @@ impl Set {
         }
         for (element, is_in) in changes.elements {
             match is_in {
-                true if self.elements.insert(copies(&element)) => self.bytes += request::bytes(&element),
-                false if self.elements.remove(&element) => self.bytes -= request::bytes(&element),
+                true if self.elements.insert(copies(&element)) => self.bytes += words::bytes(&element),
+                false if self.elements.remove(&element) => self.bytes -= words::bytes(&element),
                 _ => {}
             }
         }

@@ -1,213 +1,269 @@
-//! A lane holds a relay's requests, link and session for one shard.
+//! A lane gets one client's requests to one shard, and brings back the replies.
 //!
-//! - A write is assigned a sequence number when it is first sent, and keeps it across retries. The
-//!   session executes sequence numbers in order and exactly once.
-//! - A write isn't sent until the reads before it are answered, so a retried read can't observe a
-//!   later write. A small read between writes is numbered instead.
 //! - The lane drops its link if the link breaks, the server refuses a request, or the router leaves
-//!   the server. On the next link, it restores the context and resends all unanswered requests.
-//! - A working link is replaced by a [failover](super::failover) when a request stalls or a better
-//!   route appears.
+//!   the server. On the next link, it restores the [`context`] and resends its [`outbox`].
+//! - A working link is replaced by a [`failover`] when a request stalls or a better route appears.
+//! - Only a notice can report a failed attempt. An ordinary reply is always final.
+//! - Once the [`deadline`] has passed, the lane fails its requests. In a sharded cluster, the
+//!   connection stays open where possible, so that requests for other shards can proceed.
+
+mod context;
+mod deadline;
+mod failover;
+mod outbox;
+mod reads;
+mod session;
 
 use std::{mem, time::Duration};
 
 use bytes::Bytes;
-use pontoon_connection::protocol::{Envelope, PROXY, Position};
-use pontoon_resp::{cluster::ShardId, encode_request};
+use pontoon_connection::protocol::{Cause, Notice, ReportedState};
+use pontoon_kv::{
+    CommandError,
+    registry::{Reach, RequestPolicy},
+};
+use pontoon_resp::cluster::{Moved, ShardId, Slot};
 
+use self::{
+    context::{Cursor, LaneContext},
+    deadline::Deadline,
+    failover::{Failover, Handover, LaneView},
+    outbox::Outbox,
+};
 use super::{
-    Env,
     client::Client,
     context::Transaction,
-    deadline::Deadline,
-    failover::Failover,
-    link::{Link, LinkEnd, State},
-    login::Login,
-    place::Scope,
-    queue::{Dispatch, InFlight, Queue},
-    request::{Kind, PendingRequest, Progress},
-    session::Session,
+    env::Env,
+    frames::{NOT_READY, OK, OVERTAKEN, UNKNOWN, error_frame, is_error, unavailable},
+    link::{HeldFrames, Link, LinkEnd, Received},
+    place::Place,
+    queue::{InFlight, Queue},
+    request::{Kind, PendingRequest, Progress, Scope},
+    words::is_word,
 };
-use crate::{Router, barriers::Barrier, local_reads, router::LinkPlace, sessions::Need};
+use crate::{
+    Router,
+    barriers::{Barrier, Stamp},
+};
 
+/// A client's requests, link and session for one shard. A lane doesn't know about other lanes.
 #[derive(Debug)]
 pub(super) struct Lane {
-    pub(super) shard: ShardId,
-    pub(super) queue: Queue,
-    pub(super) link: Link,
-    pub(super) session: Session,
-    pub(super) transaction: Transaction,
-    pub(super) cursor: Cursor,
-    pub(super) deadline: Deadline,
-    /// Set while the first request is slow, or changes its server.
-    pub(super) failover: Option<Box<Failover>>,
-    /// No trial read gets a number before this time, because one was deferred.
-    pub(super) tries_from: Duration,
-    /// No quick read before this position gets a number, because one in its pipeline was deferred.
-    pub(super) quick_reads_from: u64,
-    /// The strictest barrier at which the lane waits for earlier connections.
-    pub(super) barrier: Option<Barrier>,
+    outbox: Outbox,
+    link: Link,
+    context: LaneContext,
+    deadline: Deadline,
+    failover: Failover,
     /// The error given to new requests after a failure, until the client's input is drained.
     /// Otherwise the tail of a long pipeline could be executed after its head was refused.
-    pub(super) refusal: Option<Bytes>,
+    refusal: Option<Bytes>,
     /// See [`LinkEnd::is_paused`].
-    pub(super) is_paused: bool,
-    /// A linearizable read in flight, whose reply will show that the server has caught up: the
-    /// request's own position, and the proxy's at the time when it was sent.
-    pub(super) confirming: Option<(u64, local_reads::Position)>,
+    is_paused: bool,
 }
 
-/// A subscriber's place in the messages of one shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cursor {
-    /// The shard was created after the client subscribed, so all of its messages are wanted.
-    FromStart,
-    /// The subscriber has the messages up to this position.
-    At(Position),
-    /// The shard has missed a subscription.
-    Missed,
-}
-
+// Read-only access.
 impl Lane {
     pub(super) fn new(shard: ShardId) -> Lane {
         Lane {
-            shard,
-            queue: Queue::default(),
+            outbox: Outbox::new(shard),
             link: Link::new(shard),
-            session: Session::None,
-            transaction: Transaction::default(),
-            cursor: Cursor::FromStart,
+            context: LaneContext::new(shard),
             deadline: Deadline::default(),
-            failover: None,
-            tries_from: Duration::ZERO,
-            quick_reads_from: 0,
-            barrier: None,
+            failover: Failover::default(),
             refusal: None,
             is_paused: false,
-            confirming: None,
         }
     }
 
+    pub(super) fn shard(&self) -> ShardId {
+        self.outbox.shard()
+    }
+
+    /// The lane's unanswered requests.
+    pub(super) fn queue(&self) -> &Queue {
+        self.outbox.queue()
+    }
+
+    pub(super) fn link(&self) -> &Link {
+        &self.link
+    }
+
+    /// The client's watched keys and open transaction, if they are on this lane.
+    pub(super) fn transaction(&self) -> &Transaction {
+        self.context.transaction()
+    }
+
+    /// When the last reply arrived, or when the client was last behind on reading its replies.
+    pub(super) fn progress_at(&self) -> Duration {
+        self.deadline.progress_at()
+    }
+
+    /// Returns the memory used by the lane's requests and links.
+    pub(super) fn bytes(&self) -> usize {
+        self.link.bytes() + self.failover.bytes() + self.queue().bytes() + self.transaction().bytes()
+    }
+}
+
+// The steps of a relay.
+impl Lane {
     /// Processes the server's bytes, and the time limits.
     #[inline]
     pub(super) fn receive(&mut self, client: &mut Client, env: &mut Env) {
-        self.receive_replies(client, env);
-        if self.link.must_close(&client.context, env) {
-            self.drop_link(client, env.now, InFlight::MayHaveRun);
+        self.receive_frames(client, env);
+        if self.link.must_close(client.context(), env) {
+            self.drop_link(client, env.now);
         }
-        let buffers = [self.link.from_server.len(), self.link.to_server.len()];
-        self.deadline.observe(self.is_paused || !client.takes_replies(), buffers, env.now);
-        if self.slow_at(env.router).is_some_and(|at| at <= env.now) {
-            match self.is_late(client, env) {
-                true => self.give_up(client, env),
-                false => self.retry_if_stalled(client, env),
-            }
+        self.deadline.observe(self.is_paused || !client.takes_replies(), &self.link, env.now);
+        if self.deadline.slow_at(self.queue(), env.router).is_some_and(|at| at <= env.now) {
+            self.on_slow_request(client, env);
         }
-        if self.failover.is_some() {
-            self.advance_successor(client, env);
+        if self.failover.is_active() {
+            self.advance_failover(client, env);
             // Frames may be waiting on whichever link remains.
-            self.receive_replies(client, env);
+            self.receive_frames(client, env);
         }
     }
 
-    /// Answers a request that has just joined the queue, if it needs no server or is refused.
+    /// Reacts to the shard's availability. Only a sharded cluster needs this, because a request for
+    /// a shard that is down mustn't hold up those for others.
+    pub(super) fn review_shard(&mut self, pin: Option<Slot>, client: &mut Client, env: &mut Env) {
+        self.skip_visit_if_down(client, env);
+        let shard = env.router.shard(self.shard());
+        if self.context.cursor() == Cursor::Missed {
+            if !client.subscription_changes().are_pending() && !client.context().is_subscriber() {
+                self.context.set_cursor(Cursor::FromStart);
+            } else if !shard.is_down() {
+                // The shard is back, and the subscriber may have missed its messages.
+                client.lifecycle_mut().abort();
+            }
+        }
+        let Some(first) = self.queue().first().filter(|first| !self.waits_for_data(first)) else { return };
+        if shard.is_dead() && !self.awaits_long_write(env) {
+            self.give_up(client, env);
+        } else if shard.is_down()
+            && self.may_use_any_shard(first, pin)
+            && env.router.shards().any(|other| !other.is_down())
+        {
+            self.drop_link(client, env.now);
+            self.hand_back(client);
+        }
+    }
+
+    /// Adds a request, and answers it at once if it needs no server or must be refused.
     #[inline]
-    pub(super) fn on_request(&mut self, client: &mut Client, env: &mut Env) {
+    pub(super) fn push(&mut self, request: PendingRequest, client: &mut Client, env: &mut Env) {
+        self.outbox.push(request);
         if self.refusal.is_some() {
             self.refuse_all(client, env);
-        } else if self.queue.first().is_some_and(|first| matches!(first.kind, Kind::Own)) {
+        } else if self.queue().first().is_some_and(|first| matches!(first.kind, Kind::Own)) {
             self.pass_own_replies(client, env);
         }
+    }
+
+    /// Like [`push`](Self::push), for a request that may bring its transaction from another lane,
+    /// or find this shard down.
+    pub(super) fn assign(&mut self, mut request: PendingRequest, client: &mut Client, env: &mut Env) {
+        if let Some(transaction) = request.transaction.take() {
+            self.replace_transaction(*transaction, client, env);
+        }
+        if self.queue().is_empty() {
+            self.deadline.restart(env.now);
+            let is_dead = env.router.shard(self.shard()).is_dead();
+            if is_dead && self.refusal.is_none() && !self.waits_for_data(&request) {
+                self.give_up(client, env);
+            }
+        }
+        self.push(request, client, env);
+        self.skip_visit_if_down(client, env);
     }
 
     /// Opens the link if it's needed, and sends the requests that needn't wait.
     #[inline]
     pub(super) fn send(&mut self, client: &Client, env: &mut Env) {
-        let may_fail_over = self.failover.is_some() || env.router.shard(self.shard).has_several_routes();
-        if may_fail_over && self.awaits_successor(client, env) {
-            return;
+        if self.failover.is_active() || env.router.shard(self.shard()).has_several_routes() {
+            let (failover, lane) = self.failover_and_view(client);
+            if failover.follow_better_route(&lane, env) {
+                return;
+            }
         }
-        if self.link.state.stream().is_none() && self.needs_link(client) {
-            self.open(client, env);
+        if self.link.is_down() && self.needs_link(client) {
+            self.open_link(client, env);
         }
-        let awaits_session = self.send_requests(client, env);
-        if !awaits_session && !self.session.is_undecided() && !matches!(self.session, Session::None) {
-            self.session.end(env.router.shard_mut(self.shard));
-        }
+        self.outbox.send(&mut self.link, |request| self.deadline.began_at(request), client, env);
     }
 
+    /// Returns when to call [`receive`](Self::receive) and [`send`](Self::send) next.
     #[inline]
     pub(super) fn wake_at(&self, now: Duration, router: &Router) -> Option<Duration> {
-        let deadline = match self.slow_at(router) {
-            Some(at) if at <= now || self.failover.is_some() => {
-                let deadline = self.time_limit(router).map(|limit| self.deadline.wake_at(limit, now));
-                deadline.into_iter().chain(self.failover_wake_at(now, router)).min()
-            }
-            None if self.failover.is_some() => self.failover_wake_at(now, router),
-            at => at,
+        let slow_at = self.deadline.slow_at(self.queue(), router);
+        let for_request = if self.failover.is_active() || slow_at.is_some_and(|at| at <= now) {
+            let failover = self.failover.wake_at(self.queue(), &self.deadline, now, router);
+            self.deadline.wake_at(&self.outbox, now, router).into_iter().chain(failover).min()
+        } else {
+            slow_at
         };
-        match self.link.state.wake_at() {
-            Some(own) if own > now => Some(deadline.map_or(own, |at| at.min(own))),
-            _ => deadline,
+        match self.link.wake_at() {
+            Some(for_link) if for_link > now => Some(for_request.map_or(for_link, |at| at.min(for_link))),
+            _ => for_request,
         }
     }
+}
 
-    /// Returns the link and its successor, if any.
+// Links.
+impl Lane {
+    /// Returns the driver's view of the link and its successor, if any.
     pub(super) fn ends(&mut self) -> impl Iterator<Item = LinkEnd<'_>> {
-        let is_paused = self.is_paused || self.holds_messages();
-        let successor = self.failover.as_mut().and_then(|failover| failover.successor_mut()?.end(false));
-        self.link.end(is_paused).into_iter().chain(successor)
+        let is_paused = self.is_paused || self.failover.holds_messages();
+        self.link.end(is_paused).into_iter().chain(self.failover.successor_end())
     }
 
-    pub(super) fn on_link_lost(&mut self, id: u64, reason: &str, client: &mut Client, env: &mut Env) {
-        if self.link.has_id(id) {
-            self.link.on_lost(reason, env);
-            let had_request = self.queue.sent() > 0;
-            self.drop_link(client, env.now, InFlight::MayHaveRun);
-            if had_request {
-                self.retry_if_links_break(client, env);
-            }
-        } else if let Some(link) = self.failover.as_mut().and_then(|failover| failover.successor_mut())
-            && link.has_id(id)
-        {
-            link.on_lost(reason, env);
-            link.close(env.now);
-        }
+    /// Whether the lane has stopped reading, because it's ahead of the other lanes.
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        let successor = self.failover.as_deref().map_or(0, Failover::bytes);
-        self.link.bytes() + successor + self.queue.bytes() + self.transaction.bytes()
-    }
-
-    pub(super) fn needs_link(&self, client: &Client) -> bool {
-        // A link would be restored from a context that still lacks the skipped change.
-        !client.changes.oldest_has_skipped(self.shard)
-            && self.cursor != Cursor::Missed
-            && (!self.queue.is_empty() || client.context.listens() && !client.lifecycle.is_closing())
+    pub(super) fn set_paused(&mut self, is_paused: bool) {
+        self.is_paused = is_paused;
     }
 
     /// Opens a link if there's none, and if a route suits the client.
-    pub(super) fn open(&mut self, client: &Client, env: &mut Env) {
-        let route = match client.redirect {
-            Some(redirect) => redirect.link.map(|link| link.route),
-            None => env.router.shard(self.shard).route().map(|route| route.id),
-        };
-        if let Some(route) = route
-            && self.link.open(route, &client.context, env)
+    pub(super) fn open_link(&mut self, client: &Client, env: &mut Env) {
+        if let Some(route) = client.redirect().route(env.router.shard(self.shard()))
+            && self.context.open_link(&mut self.link, route, client, env)
         {
-            self.restoring_requests(client, env.router).iter().for_each(|words| self.link.restore(words));
-            self.note_member(client, env.router);
+            self.register_link(client, env.router);
         }
     }
 
-    /// The requests that give a new link the client's state.
-    pub(super) fn restoring_requests(&self, client: &Client, router: &Router) -> Vec<Vec<Bytes>> {
-        let shared = client.context.requests(match self.cursor {
-            Cursor::FromStart | Cursor::Missed => Position::ORIGIN,
-            Cursor::At(position) => position,
-        });
-        shared.chain(self.transaction_requests(client, router)).collect()
+    /// Closes the link. The next one gets all unanswered requests again.
+    pub(super) fn drop_link(&mut self, client: &mut Client, now: Duration) {
+        self.drop_link_after(InFlight::MayHaveRun, client, now);
+    }
+
+    /// Handles the loss of link `id`, if it belongs to this lane.
+    pub(super) fn on_link_lost(&mut self, id: u64, reason: &str, client: &mut Client, env: &mut Env) {
+        if self.link.id() != Some(id) {
+            return self.failover.on_link_lost(id, reason, env);
+        }
+        self.link.on_lost(reason, env);
+        let had_request = self.queue().sent() > 0;
+        self.drop_link(client, env.now);
+        if had_request {
+            let (failover, lane) = self.failover_and_view(client);
+            failover.retry_if_links_break(&lane, env);
+        }
+    }
+
+    /// Brings the idle link up to date after a request has changed the context on another lane.
+    pub(super) fn follow_context_change(&mut self, words: &[Bytes], client: &mut Client, now: Duration) {
+        // These are common, and a new link would need the password again.
+        let replayed = [(0, "select"), (0, "auth"), (1, "setname"), (1, "setinfo")];
+        if replayed.iter().any(|(at, name)| is_word(words, *at, name)) {
+            self.link.update([words.to_vec()], now);
+        } else {
+            self.drop_link(client, now);
+            self.link = Link::new(self.shard());
+        }
     }
 
     /// Gives the lane another transaction, while it has no requests. Returns the old one.
@@ -217,164 +273,549 @@ impl Lane {
         client: &Client,
         env: &Env,
     ) -> Transaction {
-        let old = mem::replace(&mut self.transaction, new);
-        let discard = (!old.is_empty()).then(|| vec![PROXY.into(), "DISCARD".into()]);
-        let requests = self.transaction_requests(client, env.router);
-        self.link.update(discard.into_iter().chain(requests), env.now);
-        old
+        self.context.replace_transaction(new, &mut self.link, client, env)
     }
 
-    fn transaction_requests(&self, client: &Client, router: &Router) -> Vec<Vec<Bytes>> {
-        let with_script = |words: Vec<Bytes>| client.with_script(&words, self.shard, router).unwrap_or(words);
-        self.transaction.requests().map(with_script).collect()
+    fn needs_link(&self, client: &Client) -> bool {
+        self.context.needs_link(self.queue(), client)
     }
 
     /// Tells the router where a `REDIRECT` finds the client.
-    pub(super) fn note_member(&self, client: &Client, router: &mut Router) {
-        if let Some(stream) = self.link.state.stream() {
-            let link = LinkPlace { id: stream.id, route: stream.route, member: stream.server.member };
-            router.client_ids.on_link(client.context.relay, link);
+    fn register_link(&self, client: &Client, router: &mut Router) {
+        if let Some(place) = self.link.place() {
+            router.client_ids.on_link(client.id(), place);
         }
     }
 
-    /// Gives up the link. The next one gets all unanswered requests again.
-    pub(super) fn drop_link(&mut self, client: &mut Client, now: Duration, in_flight: InFlight) {
+    /// Like [`drop_link`](Self::drop_link), when some requests are known not to have run.
+    fn drop_link_after(&mut self, in_flight: InFlight, client: &mut Client, now: Duration) {
         if self.link.close(now) {
             client.invalidate_cache();
         }
-        self.queue.rewind(in_flight);
+        self.outbox.rewind(in_flight);
+    }
+
+    /// Closes the link, and asks the relay to close its client's connection.
+    fn abort(&mut self, client: &mut Client, now: Duration) {
+        self.drop_link(client, now);
+        client.lifecycle_mut().abort();
+    }
+
+    fn failover_and_view<'a>(&'a mut self, client: &'a Client) -> (&'a mut Failover, LaneView<'a>) {
+        let Lane { outbox, link, context, deadline, failover, .. } = self;
+        (failover, LaneView { outbox, context, deadline, link, client })
+    }
+
+    #[cold]
+    fn on_slow_request(&mut self, client: &mut Client, env: &mut Env) {
+        if self.deadline.has_passed(&self.outbox, &self.link, client, env) && !self.awaits_long_write(env) {
+            self.give_up(client, env);
+        } else {
+            let (failover, lane) = self.failover_and_view(client);
+            failover.retry_if_stalled(&lane, env);
+        }
+    }
+
+    #[cold]
+    fn advance_failover(&mut self, client: &mut Client, env: &mut Env) {
+        let (failover, lane) = self.failover_and_view(client);
+        match failover.advance(&lane, env) {
+            Some(Handover::Ready(successor)) => {
+                self.link = successor;
+                self.register_link(client, env.router);
+                self.outbox.rewind(InFlight::MayHaveRun);
+                client.invalidate_cache();
+            }
+            Some(Handover::Failed { stay_until }) => self.link.stay_until(stay_until),
+            None => {}
+        }
+    }
+}
+
+// Frames from the server.
+impl Lane {
+    fn receive_frames(&mut self, client: &mut Client, env: &mut Env) {
+        if self.failover.holds_messages() {
+            return;
+        }
+        while !self.withholds_pop(client)
+            && self.confirmation().is_none()
+            && let Some(received) = self.link.receive(env)
+        {
+            match received {
+                Received::Reply(frame) => self.on_reply(frame, client, env),
+                Received::Notice(notice) => self.on_notice(notice, client, env),
+                Received::Accepted => {}
+                // With `BCAST`, other connections may have filled the cache meanwhile.
+                Received::Restored => client.invalidate_cache(),
+                Received::Broken => self.drop_link(client, env.now),
+                Received::Unrestorable if self.needs_link(client) => self.abort(client, env.now),
+                // The client may never use this shard.
+                Received::Unrestorable => self.drop_link(client, env.now),
+            }
+            self.pass_own_replies(client, env);
+        }
+    }
+
+    /// Passes on the replies that need no server.
+    fn pass_own_replies(&mut self, client: &mut Client, env: &mut Env) {
+        while let Some(Progress::Answered(reply)) = self.queue().first().map(|first| &first.progress) {
+            let reply = reply.clone();
+            self.finish(&[reply], client, env);
+        }
+    }
+
+    fn on_reply(&mut self, frame: Bytes, client: &mut Client, env: &mut Env) {
+        match self.queue().awaited() {
+            Some(_) if is_error(&frame) && self.retries_transaction() => self.give_up(client, env),
+            Some(first) if first.kind.is_of_server() => {
+                client.login_mut().on_reply(first, &frame);
+                self.link.held_mut().replies.push(frame);
+            }
+            _ if frame[0] == b'>' => client.pass_messages(&frame),
+            // No blocking command replies with an integer. So the cancelled one has taken no data.
+            Some(first) if first.is_cancelled() && frame[0] == b':' => self.outbox.restart_first(),
+            Some(_) => {
+                self.outbox.on_reply(&frame, env.router);
+                self.finish(&[frame], client, env);
+            }
+            None => self.drop_link(client, env.now),
+        }
+    }
+
+    /// Whether the first request is part of a transaction that an earlier link may have executed.
+    /// If it fails now, the server would abort the `EXEC` without asking the session.
+    fn retries_transaction(&self) -> bool {
+        let is_exec = |request: &&PendingRequest| matches!(request.kind, Kind::Exec { .. });
+        self.queue().first().is_some_and(|first| {
+            first.is_uncertain()
+                && !is_exec(&first)
+                && (self.transaction().is_open() || first.kind == Kind::Multi)
+        }) && self.queue().iter().find(is_exec).is_some_and(PendingRequest::may_be_recorded)
+    }
+
+    fn on_notice(&mut self, notice: Notice, client: &mut Client, env: &mut Env) {
+        let holds_replies = self.link.held().is_some_and(|held| !held.replies.is_empty());
+        let first = self.outbox.queue().awaited();
+        match notice {
+            Notice::Messages(position, messages) if holds_replies => {
+                let held = self.link.held_mut();
+                held.messages.push(messages);
+                held.position = Some(position);
+            }
+            Notice::Messages(position, messages) => {
+                client.pass_messages(&messages);
+                self.context.set_cursor(Cursor::At(position));
+            }
+            Notice::Invalidation(push) if holds_replies => self.link.held_mut().invalidations.push(push),
+            Notice::Invalidation(push) => client.pass_invalidation(push),
+            Notice::Redirect => client.on_redirect(),
+            Notice::State(state) if holds_replies => self.on_state(state, client, env),
+            Notice::Resolved(words) if first.is_some_and(|first| first.kind.blocks()) => {
+                self.outbox.restart_first_as(words);
+            }
+            Notice::Evicted if self.failover.survives_eviction() => self.drop_link(client, env.now),
+            Notice::Killed | Notice::Evicted => {
+                if holds_replies && !self.has_subscription_change() {
+                    self.finish_held(client, env);
+                }
+                self.abort(client, env.now);
+            }
+            // The server has answered the request, and refuses only `PROXY STATE`.
+            Notice::Refused(..) | Notice::Unknown(_) if holds_replies => self.drop_link(client, env.now),
+            Notice::Refused(cause, error) if first.is_some() => self.on_refusal(cause, &error, client, env),
+            // No session protects this command, so it isn't retried.
+            Notice::Unknown(error)
+                if first.is_some_and(|first| first.kind.is_of_server() && first.seq.is_none()) =>
+            {
+                self.on_reply(error_frame(&error), client, env);
+            }
+            // A retry will reveal the outcome. The other notices are unexpected in this state.
+            Notice::Unknown(_)
+            | Notice::Refused(..)
+            | Notice::State(_)
+            | Notice::Resolved(_)
+            | Notice::Seek(_)
+            | Notice::Status(_) => self.drop_link(client, env.now),
+        }
+    }
+
+    /// Ends the first request, together with the state that follows it.
+    fn on_state(&mut self, mut state: ReportedState, client: &mut Client, env: &mut Env) {
+        env.router.on_last_slot(self.shard(), state.slots.last);
+        let first = self.outbox.queue().first().expect("a reply has a request");
+        if first.scope == Scope::Copy {
+            self.link.held_mut().state = Some(Box::new(state));
+            return;
+        }
+        match first.login() {
+            Some(login) if state.login.is_some() => env.router.logins.insert(login),
+            Some(login) => env.router.logins.remove(login),
+            None => {}
+        }
+        if is_word(&first.words, 0, "client") && is_word(&first.words, 1, "id") {
+            // A `REDIRECT` to this link may follow, and a failover at that moment would break it.
+            self.link.stay_until(Duration::MAX);
+        }
+        if client.gather().is_active() {
+            self.context.transaction_mut().on_state(&mut state);
+            client.hold_state(state);
+            return self.finish_held(client, env);
+        }
+        let cause = (!env.router.is_unsharded()).then(|| first.words.clone());
+        self.finish_with_state(state, cause, client, env);
+    }
+
+    /// Ends the first request with its held replies, and applies the state that followed them.
+    fn finish_with_state(
+        &mut self,
+        mut state: ReportedState,
+        cause: Option<Vec<Bytes>>,
+        client: &mut Client,
+        env: &mut Env,
+    ) {
+        self.finish_held(client, env);
+        self.context.transaction_mut().on_state(&mut state);
+        client.on_state(state, cause);
+    }
+
+    /// Ends the first request with its held replies, and passes on the pushes behind them.
+    fn finish_held(&mut self, client: &mut Client, env: &mut Env) {
+        let HeldFrames { replies, messages, invalidations, position, .. } = mem::take(self.link.held_mut());
+        if let Some(position) = position {
+            self.context.set_cursor(Cursor::At(position));
+        }
+        self.finish(&replies, client, env);
+        messages.iter().for_each(|messages| client.pass_messages(messages));
+        invalidations.into_iter().for_each(|push| client.pass_invalidation(push));
+    }
+
+    /// Ends the first request. A command that a server answers itself may have several replies.
+    fn finish(&mut self, replies: &[Bytes], client: &mut Client, env: &mut Env) {
+        let mut request = self.outbox.pop();
+        if self.failover.is_active() {
+            let shard = env.router.shard_mut(self.shard());
+            self.failover.on_request_ended(request.kind, &mut self.link, shard, env.now);
+        }
+        self.link.on_request_ended();
+        self.deadline.restart(env.now);
+        self.context.transaction_mut().on_reply(&request.words, &replies[0]);
+        client.finish(&mut request, replies, env);
+    }
+}
+
+// Attempts that the server has refused.
+impl Lane {
+    /// Handles the notice that the present attempt of the first request wasn't executed.
+    fn on_refusal(&mut self, cause: Cause, error: &[u8], client: &mut Client, env: &mut Env) {
+        let first = self.queue().awaited().expect("a refusal has a request");
+        match (cause, first.seq) {
+            (Cause::Unavailable, _) | (Cause::OutsideWindow, Some(_)) => {
+                env.router.counts.refused_attempts += 1;
+                self.drop_link_after(InFlight::FirstRefused, client, env.now);
+            }
+            (Cause::Moved, _) => match Moved::parse(&String::from_utf8_lossy(error)) {
+                Some(Moved { slot, .. }) => self.on_moved(slot, client, env),
+                None => self.drop_link(client, env.now),
+            },
+            (Cause::Deferred, Some(_)) => self.on_deferred(client, env.now),
+            (Cause::SessionExpired, Some(_)) => self.on_session_expired(client, env),
+            (Cause::Overtaken, Some(_)) => self.on_reply(OVERTAKEN, client, env),
+            // An earlier attempt may have been executed, and no attempt can tell.
+            (Cause::Rejected, Some(_)) if first.may_be_executed() => {
+                env.router.counts.unknown_requests += 1;
+                self.outbox.keep_session();
+                self.on_reply(UNKNOWN, client, env);
+            }
+            // For an unnumbered request, a session error refers to the client's own session.
+            (Cause::Rejected, Some(_)) | (_, None) => self.on_reply(error_frame(error), client, env),
+        }
+    }
+
+    /// Redirects the first request to the shard that owns `slot`. Servers check the session before
+    /// the slot, so the request never was and never will be executed in this shard.
+    fn on_moved(&mut self, slot: Slot, client: &mut Client, env: &mut Env) {
+        if let Some(last) = slot.previous() {
+            env.router.on_last_slot(self.shard(), last);
+        }
+        let first = self.queue().awaited().expect("a refusal has a request");
+        if !first.scope.is_wide() && first.slot.is_some_and(|earlier| earlier != slot) {
+            // Each of two shards has named a slot of the other.
+            return self.on_reply(error_frame(CommandError::CROSS_SLOT.to_string().as_bytes()), client, env);
+        }
+        env.router.counts.refused_attempts += 1;
+        // Later writes wait in the session for the first one. But if an earlier link may have
+        // executed one, they all keep their numbers, and each must get its own answer here.
+        let keeps_numbers = (self.queue().iter().skip(1).chain(client.inbox().iter()))
+            .any(|later| later.shard == self.shard() && later.may_be_recorded());
+        if self.queue().sent() > 1 || first.kind.is_of_server() || self.transaction().is_open() {
+            self.link.set_failures(0);
+            let in_flight =
+                if keeps_numbers { InFlight::FirstRefused } else { InFlight::FirstAndNumberedRefused };
+            self.drop_link_after(in_flight, client, env.now);
+        }
+        self.outbox.restart_first();
+        if !keeps_numbers {
+            self.outbox.forget_numbers(client.inbox_mut());
+        }
+        let first = self.outbox.first_mut().expect("a refusal has a request");
+        if let Scope::Every(policy) = first.scope {
+            return client.on_visit_moved(self.outbox.pop(), policy, slot, env);
+        }
+        first.slot = Some(slot);
+        self.hand_back(client);
+    }
+
+    /// Resends the first request as a plain read, which later writes wait for. Their current
+    /// sequence numbers can never execute, because the session receives no acknowledgement within
+    /// that range.
+    fn on_deferred(&mut self, client: &mut Client, now: Duration) {
+        self.outbox.on_deferred(client.intake().count(), now);
+        self.link.set_failures(0);
+        if self.queue().in_flight().any(|later| later.kind.is_of_server() || later.kind == Kind::Unknown) {
+            // The server may have executed later requests that change the state of the link.
+            self.drop_link_after(InFlight::FirstAndNumberedRefused, client, now);
+        } else {
+            let later = self.queue().in_flight().skip(1).filter(|later| later.kind != Kind::Own).count();
+            self.link.ignore_answers(later);
+            self.outbox.rewind(InFlight::FirstAndNumberedRefused);
+        }
+        self.outbox.forget_numbers(client.inbox_mut());
+    }
+
+    /// Fails the writes that the expired session may have executed. Outside a transaction, the
+    /// remaining requests continue in a new session.
+    fn on_session_expired(&mut self, client: &mut Client, env: &mut Env) {
+        // The session refuses the later writes of this link, too.
+        self.drop_link_after(InFlight::FirstAndNumberedRefused, client, env.now);
+        let last_lost = self.outbox.on_session_expired(client.inbox_mut(), env.router);
+        // A transaction must not go on without one of its commands.
+        let may_be_in_transaction = self.transaction().is_open()
+            || self.queue().iter().chain(client.inbox().iter()).any(|request| request.kind.is_of_server());
+        if may_be_in_transaction && last_lost.is_some() {
+            self.give_up(client, env);
+        } else {
+            self.outbox.fail_lost_writes(last_lost, client.inbox_mut(), env.router);
+        }
     }
 
     /// Returns all requests to the inbox, so that each can go to another shard. An open
     /// transaction goes with them, so the link must not have it.
-    pub(super) fn hand_back(&mut self, client: &mut Client) {
-        self.failover = None;
-        if let Some(first) = self.queue.first_mut()
-            && self.transaction.is_open()
+    fn hand_back(&mut self, client: &mut Client) {
+        self.failover.cancel();
+        if let Some(first) = self.outbox.first_mut()
+            && self.context.transaction().is_open()
         {
-            first.transaction = Some(Box::new(mem::take(&mut self.transaction)));
+            first.transaction = Some(Box::new(mem::take(self.context.transaction_mut())));
         }
-        self.queue.move_to(&mut client.inbox);
+        self.outbox.move_to(client.inbox_mut());
+    }
+}
+
+// Failing requests when the shard doesn't respond.
+impl Lane {
+    /// Whether the lane has given up on its shard, and is still refusing new requests.
+    pub(super) fn is_refusing(&self) -> bool {
+        self.refusal.is_some()
     }
 
-    /// Iterates over the requests numbered in this lane's session. None of them may be in flight.
-    pub(super) fn numbered<'a>(
-        &'a mut self,
-        client: &'a mut Client,
-    ) -> impl Iterator<Item = &'a mut PendingRequest> {
-        let (shard, requests) = (self.shard, self.queue.unsent().iter_mut().chain(client.inbox.unsent()));
-        requests.filter(move |request| request.shard == shard && request.seq.is_some())
+    /// Lets new requests try the shard again.
+    pub(super) fn stop_refusing(&mut self) {
+        self.refusal = None;
     }
 
-    /// Whether the first request waits for other connections, and not for a server.
-    pub(super) fn is_at_barrier(&self) -> bool {
-        self.barrier.is_some() && self.queue.sent() == 0
+    /// Ends all requests with an error that says whether they may have been executed.
+    #[cold]
+    pub(super) fn refuse_all(&mut self, client: &mut Client, env: &mut Env) {
+        self.drop_link(client, env.now);
+        self.refuse_oldest(self.queue().iter().len(), client, env);
     }
 
-    /// Returns the arrival time and timeout of the first request. Blocking commands normally have
-    /// no timeout, because any data they took would be lost, and errors make some workers exit.
-    fn time_limit(&self, router: &Router) -> Option<(Duration, Duration)> {
-        let first = self.queue.first()?;
-        let is_hopeless =
-            matches!(self.session, Session::Wanted(_)) && router.shard(self.shard).is_refused_sessions();
-        (!first.kind.blocks() || is_hopeless).then_some((first.received_at, router.request_timeout?))
+    /// Like [`refuse_all`](Self::refuse_all), including a request from the inbox.
+    pub(super) fn refuse(&mut self, request: PendingRequest, client: &mut Client, env: &mut Env) {
+        self.outbox.push(request);
+        self.refuse_all(client, env);
     }
 
-    /// The time before which the first request needs neither a retry nor an error.
-    fn slow_at(&self, router: &Router) -> Option<Duration> {
-        Some(self.deadline.began_at(self.queue.first()?.received_at) + router.slow_after)
+    /// Drops the requests at position `end` and later, without replies. None may be in flight.
+    pub(super) fn truncate(&mut self, end: u64) {
+        self.outbox.truncate(end);
     }
 
-    fn is_late(&mut self, client: &Client, env: &Env) -> bool {
-        let Some(limit) = self.time_limit(env.router) else { return false };
-        self.deadline.is_overdue(limit, env.now) && {
-            let is_served = self.is_served(client, env);
-            self.deadline.has_passed(limit, is_served, env.now) && !self.awaits_long_write(env)
+    /// Ends the requests that only this shard can answer, and refuses further ones for now.
+    #[cold]
+    fn give_up(&mut self, client: &mut Client, env: &mut Env) {
+        self.refusal = Some(unavailable(self.shard(), env));
+        if env.router.is_unsharded() || self.has_subscription_change() {
+            return self.refuse_all(client, env);
         }
+        self.drop_link(client, env.now);
+        let last_numbered = self.queue().iter().rposition(|request| request.seq.is_some());
+        self.refuse_oldest(last_numbered.map_or(0, |last| last + 1), client, env);
+        self.hand_back(client);
+    }
+
+    /// Fails the first `count` requests, after the link has been dropped.
+    fn refuse_oldest(&mut self, count: usize, client: &mut Client, env: &mut Env) {
+        assert_eq!(self.queue().sent(), 0, "a link has requests");
+        let refusal = self.refusal.clone().unwrap_or_else(|| unavailable(self.shard(), env));
+        let last_unknown = self.queue().iter().take(count).rposition(PendingRequest::may_be_executed);
+        self.outbox.keep_session_if_uncertain(client.inbox_mut());
+        for at in 0..count {
+            // Some clients retry a whole pipeline if they find `NOREPLICAS` in an error.
+            let error = if Some(at) < last_unknown { NOT_READY } else { refusal.clone() };
+            self.refuse_first(error, client, env);
+        }
+        self.outbox.acknowledge_ended(client.inbox_mut());
+    }
+
+    fn refuse_first(&mut self, error: Bytes, client: &mut Client, env: &mut Env) {
+        let first = self.outbox.first_mut().expect("the caller has counted it");
+        let kind = first.kind;
+        let has_shards = !env.router.is_unsharded();
+        // The commands that follow get the errors. Without `MULTI`, they might run in another
+        // shard.
+        let begins_transaction = kind == Kind::Multi && has_shards && !self.context.transaction().is_open();
+        let reply = match &first.progress {
+            Progress::Answered(reply) => reply.clone(),
+            _ if begins_transaction => OK,
+            _ if first.may_be_executed() => {
+                env.router.counts.unknown_requests += 1;
+                UNKNOWN
+            }
+            _ => {
+                env.router.counts.refused_requests += 1;
+                error
+            }
+        };
+        // After a failed `SELECT`, later commands would do something else than intended.
+        let may_change_context =
+            kind == Kind::OfServer && first.policy == RequestPolicy::AnyShard && first.scope != Scope::Copy;
+        if may_change_context || kind.is_of_server() && !has_shards {
+            client.lifecycle_mut().close();
+            if has_shards {
+                client.lifecycle_mut().abort();
+            }
+        }
+        if first.subscribes() {
+            self.context.set_cursor(Cursor::Missed);
+        }
+        first.answer(reply.clone());
+        self.finish(&[reply], client, env);
+        match kind {
+            Kind::Multi if begins_transaction => self.context.transaction_mut().begin(),
+            Kind::Exec { .. } => *self.context.transaction_mut() = Transaction::default(),
+            _ => {}
+        }
+    }
+
+    /// Lets a request such as `INFO` skip this shard while it is down.
+    fn skip_visit_if_down(&mut self, client: &mut Client, env: &mut Env) {
+        if env.router.shard(self.shard()).is_down()
+            && let Some(first) = self.queue().first()
+            && first.scope.is_wide()
+            && matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
+            && env.router.shards().any(|shard| !shard.is_down())
+        {
+            self.refuse_all(client, env);
+        }
+    }
+
+    fn may_use_any_shard(&self, first: &PendingRequest, pin: Option<Slot>) -> bool {
+        let has_exec = || self.queue().iter().any(|request| matches!(request.kind, Kind::Exec { .. }));
+        let must_stay = first.seq.is_some()
+            || self.has_subscription_change()
+            || matches!(Place::of(first, pin), Place::Slot(_))
+            || matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec();
+        !must_stay
     }
 
     /// Whether the lane has a write that may be in the log while the shard executes a long write.
     /// Giving up would turn a result that is on its way into `-UNKNOWN`.
-    pub(super) fn awaits_long_write(&self, env: &Env) -> bool {
-        env.router.shard(self.shard).has_long_write(env.now)
-            && (self.queue.in_flight().any(|request| request.kind.writes() || request.kind.is_of_server())
-                || self.queue.iter().any(|request| request.kind.writes() && request.is_uncertain()))
+    fn awaits_long_write(&self, env: &Env) -> bool {
+        env.router.shard(self.shard()).has_long_write(env.now)
+            && (self.queue().in_flight().any(|request| request.kind.writes() || request.kind.is_of_server())
+                || self.queue().iter().any(|request| request.kind.writes() && request.is_uncertain()))
+    }
+}
+
+// Subscription changes, which all lanes confirm in lockstep.
+impl Lane {
+    /// Returns the server's replies to the oldest change and the report that followed them, while
+    /// the lane is waiting for the other lanes.
+    #[inline]
+    pub(super) fn confirmation(&self) -> Option<(&[Bytes], &ReportedState)> {
+        let held = self.link.held()?;
+        Some((&held.replies, held.state.as_deref()?))
     }
 
-    /// Whether an available server is handling the first request. Waiting at a barrier counts only
-    /// if the client has disconnected, since it would never see a refusal.
-    fn is_served(&self, client: &Client, env: &Env) -> bool {
-        let State::Ready { stream, .. } = &self.link.state else { return false };
-        !matches!(self.session, Session::Wanted(_))
-            && (!self.is_at_barrier() || client.lifecycle.has_left())
-            && env.router.shard(self.shard).find_route(stream.route).is_some_and(|it| it.is_serving(env.now))
-    }
-
-    /// Returns whether the next request needs the session.
-    fn send_requests(&mut self, client: &Client, env: &mut Env) -> bool {
-        // If a read is deferred, the lane may need another link.
-        let may_try = |read: &PendingRequest| match read.kind {
-            Kind::QuickRead => self.quick_reads_from <= read.position && !client.context.has_redirect,
-            _ => {
-                self.tries_from <= env.now
-                    && !client.context.is_bound_to_server()
-                    && !client.context.has_cache
-            }
-        };
-        // A refusal leaves the outcome of the requests behind it uncertain, so don't pipeline them.
-        let may_pipeline = !env.router.shard(self.shard).is_blocked_by_long_write(env.now);
-        while self.link.state.takes_request(self.queue.sent())
-            && (may_pipeline || self.queue.sent() == 0)
-            && let Some((request, dispatch)) = self.queue.next(self.session.has_writes_in_flight(), may_try)
-            && self.barrier.is_none_or(|barrier| barrier != Barrier::Requests && dispatch == Dispatch::Plain)
+    /// Moves past the oldest change, if the lane has a [`confirmation`](Self::confirmation).
+    pub(super) fn finish_change(&mut self, client: &mut Client, env: &mut Env) {
+        if self.confirmation().is_some()
+            && let Some(state) = self.link.held_mut().state.take()
         {
-            let mut envelope = Envelope { has_range: request.has_range(), ..Envelope::default() };
-            // The server refuses an unauthenticated client's write, so that needs no session.
-            let is_doomed =
-                || client.login != Login::Done && request.seq.is_none() && self.link.is_anonymous();
-            if dispatch == Dispatch::Numbered && !is_doomed() {
-                let need = if request.kind.blocks() { Need::Pop(client.context.user()) } else { Need::Write };
-                envelope.write =
-                    self.session.number(request.seq, (client.context.relay, need), self.shard, env.router);
-                if envelope.write.is_none() {
-                    return true;
-                }
-            }
-            let began_at = self.deadline.began_at(request.received_at);
-            let request = self.queue.send(envelope.write.map(|(_, seq, _)| seq), began_at);
-            envelope.age = match request.progress {
-                Progress::Answered(_) => continue,
-                Progress::Uncertain(at) => Some(env.now - at),
-                // The command's own timeout counts from then.
-                Progress::Tried(at) if request.kind.blocks() && at < env.now => Some(env.now - at),
-                Progress::Tried(_) | Progress::New => None,
-            };
-            env.router.counts.retried_writes += u64::from(request.may_be_recorded() && request.kind.writes());
-            let local_reads = &env.router.shard(self.shard).local_reads;
-            self.confirming.take_if(|(position, _)| request.position <= *position);
-            // A numbered read may be answered with the recorded reply to an earlier attempt.
-            if local_reads.is_enabled(client.context.database)
-                && request.kind.only_reads()
-                && request.seq.is_none()
-            {
-                envelope.is_local = self.link.member().is_some_and(|server| local_reads.allows(server));
-                // The parts of a split command share one position.
-                if !envelope.is_local && matches!(request.scope, Scope::One) {
-                    self.confirming.get_or_insert((request.position, local_reads.position()));
-                }
-            }
-            let out = &mut self.link.to_server;
-            if !env.router.is_unsharded()
-                && let Some(words) = client.with_script(&request.words, self.shard, env.router)
-            {
-                envelope.encode(&words, out);
-            } else {
-                envelope.encode(if request.is_cancelled() { &[] } else { &request.words }, out);
-            }
-            if request.kind.is_of_server() {
-                encode_request(&[PROXY, "STATE"], out);
-            }
+            self.finish_with_state(*state, None, client, env);
         }
-        false
+    }
+
+    fn has_subscription_change(&self) -> bool {
+        self.queue().iter().any(|request| request.scope == Scope::Copy)
+    }
+}
+
+// Blocking commands.
+impl Lane {
+    /// Whether the request would block in this lane. Inside a transaction, no command does.
+    pub(super) fn waits_for_data(&self, request: &PendingRequest) -> bool {
+        request.kind.blocks() && !self.transaction().is_open()
+    }
+
+    /// Whether the first request is a pop whose elements the router could put back.
+    #[inline]
+    pub(super) fn has_requeueable_pop(&self) -> bool {
+        matches!(
+            self.queue().first(),
+            Some(PendingRequest { kind: Kind::Pop { is_requeueable: true }, seq: Some(_), .. })
+        ) && !self.transaction().is_open()
+    }
+
+    /// Whether to leave the link's frames unread, because the client couldn't take a pop's reply
+    /// now. Once that reply is in the client's buffer, the elements can't be requeued.
+    #[inline]
+    pub(super) fn withholds_pop(&self, client: &Client) -> bool {
+        self.has_requeueable_pop()
+            && self.queue().sent() > 0
+            && (!client.buffers().to_client.is_empty() || client.lifecycle().has_left())
+    }
+
+    /// Drops all requests if the first is a pop that the router can requeue.
+    pub(super) fn abandon_pop(&mut self, client: &mut Client, now: Duration) {
+        if self.has_requeueable_pop() {
+            self.drop_link(client, now);
+            self.outbox.abandon_pop();
+            client.inbox_mut().truncate(0);
+        }
+    }
+}
+
+// Write ordering across connections.
+impl Lane {
+    /// The strictest barrier at which the lane waits for earlier connections.
+    pub(super) fn barrier(&self) -> Option<Barrier> {
+        self.outbox.barrier()
+    }
+
+    pub(super) fn set_barrier(&mut self, barrier: Option<Barrier>) {
+        self.outbox.set_barrier(barrier);
+    }
+
+    /// Whether a server may still execute one of the lane's writes.
+    pub(super) fn has_undecided_write(&self) -> bool {
+        self.outbox.has_undecided_write()
+    }
+
+    /// Returns the lane's session to the router. See [`Outbox::end_session`].
+    pub(super) fn end_session(&mut self, closed: Stamp, router: &mut Router) {
+        self.outbox.end_session(closed, router);
     }
 }

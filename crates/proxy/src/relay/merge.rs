@@ -12,7 +12,7 @@ use pontoon_resp::{
     parse_integer,
 };
 
-use super::place::is_word;
+use super::{frames::is_error, words::is_word};
 
 /// The title of the last section of `INFO`.
 const KEYSPACE: &str = "# Keyspace\r\n";
@@ -203,10 +203,6 @@ pub(super) fn advise_split(reply: &Bytes, words: &[Bytes]) -> Option<Bytes> {
         b"; or start the proxy with --split-commands if this command doesn't need to be atomic\r\n";
     let is_meant = code(reply) == Some(ErrorCode::CrossSlot) && has_several_slots(words);
     is_meant.then(|| [reply.trim_ascii_end(), ADVICE].concat().into())
-}
-
-pub(super) fn is_error(reply: &[u8]) -> bool {
-    reply[0] == b'-'
 }
 
 /// The words for each key of a command that the proxy can split. Other commands have none.

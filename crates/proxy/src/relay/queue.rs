@@ -1,18 +1,23 @@
 //! The queue of unanswered requests, and the rules for when a link may send them.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{VecDeque, vec_deque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use pontoon_kv::Seq;
 
 use super::{
-    place::Scope,
-    request::{self, Kind, PendingRequest, Progress},
+    request::{Kind, PendingRequest, Progress, Scope},
+    words,
 };
 
 /// How many requests to scan for a later write when deciding whether to number a read.
 const LOOKAHEAD: usize = 32;
 
+/// Requests in the order of their arrival.
+///
 /// Invariants:
 ///
 /// - The present link has sent the first `sent` requests, except for those that need no server.
@@ -67,7 +72,7 @@ impl Queue {
         self.sent
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &PendingRequest> {
+    pub(super) fn iter(&self) -> vec_deque::Iter<'_, PendingRequest> {
         self.requests.iter()
     }
 
@@ -82,7 +87,7 @@ impl Queue {
     /// Puts a request in front of all others, while no link has them.
     pub(super) fn push_first(&mut self, request: PendingRequest) {
         assert_eq!(self.sent, 0, "a link has requests");
-        self.bytes += request::bytes(&request.words);
+        self.bytes += words::bytes(&request.words);
         self.requests.push_front(request);
     }
 
@@ -95,7 +100,7 @@ impl Queue {
     pub(super) fn move_to(&mut self, to: &mut Queue) {
         assert_eq!(self.sent, 0, "a link has requests");
         for request in self.requests.drain(..).rev() {
-            self.bytes -= request::bytes(&request.words);
+            self.bytes -= words::bytes(&request.words);
             to.push_first(request);
         }
     }
@@ -103,18 +108,18 @@ impl Queue {
     /// Replaces the words of the next unsent request.
     pub(super) fn reword_next(&mut self, words: Vec<Bytes>) {
         let next = &mut self.requests[self.sent];
-        self.bytes = self.bytes + request::bytes(&words) - request::bytes(&next.words);
+        self.bytes = self.bytes + words::bytes(&words) - words::bytes(&next.words);
         next.words = words;
     }
 
     pub(super) fn push(&mut self, request: PendingRequest) {
-        self.bytes += request::bytes(&request.words);
+        self.bytes += words::bytes(&request.words);
         self.requests.push_back(request);
     }
 
     pub(super) fn pop(&mut self) -> PendingRequest {
         let request = self.requests.pop_front().expect("a reply has a request");
-        self.bytes -= request::bytes(&request.words);
+        self.bytes -= words::bytes(&request.words);
         if self.sent > 0 {
             self.sent -= 1;
             self.reads -= usize::from(request.delays_writes());
@@ -123,11 +128,11 @@ impl Queue {
     }
 
     /// Returns the next request, unless it must wait for replies. `has_writes_in_flight` says
-    /// whether the session has unanswered numbers, and `may_try` whether a read may get one.
+    /// whether the session has unanswered numbers, and `may_number` whether a read may get one.
     pub(super) fn next(
         &self,
         has_writes_in_flight: bool,
-        may_try: impl FnOnce(&PendingRequest) -> bool,
+        may_number: impl FnOnce(&PendingRequest) -> bool,
     ) -> Option<(&PendingRequest, Dispatch)> {
         let request = self.requests.get(self.sent)?;
         // Behind another request, a blocking command would share that request's deadline.
@@ -151,7 +156,7 @@ impl Queue {
         let is_between_writes = may_be_logged
             && self.reads == 0
             && has_writes_in_flight
-            && may_try(request)
+            && may_number(request)
             && self.requests.range(self.sent..).take(LOOKAHEAD).any(is_new_write);
         if !(request.kind.writes() || request.seq.is_some() || is_between_writes) {
             return Some((request, Dispatch::Plain));
@@ -209,6 +214,6 @@ impl Queue {
     /// Drops the requests at position `end` and later. No request may be in flight.
     pub(super) fn truncate(&mut self, end: u64) {
         self.requests.retain(|request| request.position < end);
-        self.bytes = self.unsent().iter().map(|request| request::bytes(&request.words)).sum();
+        self.bytes = self.unsent().iter().map(|request| words::bytes(&request.words)).sum();
     }
 }

@@ -11,13 +11,13 @@ use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{
     context::Transaction,
-    place::{Scope, is_word},
+    merge,
+    words::{credentials, is_word},
 };
+use crate::logins::LoginDigest;
 
-/// Memory of a word in addition to its bytes.
-const WORD_OVERHEAD_BYTES: usize = 48;
-
-/// A request whose reply the client doesn't have yet.
+/// A request whose reply the client doesn't have yet. This is a plain record, which moves between
+/// the inbox and the lanes.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     /// The request's position among all of its client's requests.
@@ -82,6 +82,21 @@ pub(super) enum Kind {
     Own,
 }
 
+/// How many shards or slots must execute a request. Inside a transaction, this is always one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    One,
+    /// The request visits the shards one after another, in the order of their slots. A subscription
+    /// change instead becomes one [`Scope::Copy`] for each shard.
+    Every(ResponsePolicy),
+    /// The request becomes one [`Scope::Part`] for each of its slots.
+    Slots(ResponsePolicy),
+    /// The part with this index.
+    Part(u16),
+    /// One shard's copy of a [subscription change](super::subscriptions).
+    Copy,
+}
+
 impl Kind {
     /// The kind and the policy of a request, without regard to transactions.
     pub(super) fn of(words: &[Bytes]) -> (Kind, RequestPolicy) {
@@ -138,6 +153,26 @@ impl Kind {
     }
 }
 
+impl Scope {
+    #[inline]
+    pub(super) fn of(policy: RequestPolicy, words: &[Bytes], splits_commands: bool) -> Scope {
+        match policy {
+            RequestPolicy::AllShards(_, response) | RequestPolicy::AllNodes(response) => {
+                Scope::Every(response)
+            }
+            RequestPolicy::MultiShard(response) if splits_commands && merge::has_several_slots(words) => {
+                Scope::Slots(response)
+            }
+            _ => Scope::One,
+        }
+    }
+
+    /// Whether the request concerns several shards or slots.
+    pub(super) fn is_wide(self) -> bool {
+        matches!(self, Scope::Every(_) | Scope::Slots(_))
+    }
+}
+
 impl PendingRequest {
     pub(super) fn new(words: Vec<Bytes>, kind: Kind, now: Duration) -> PendingRequest {
         PendingRequest {
@@ -191,6 +226,11 @@ impl PendingRequest {
     /// Whether the request begins subscriptions.
     pub(super) fn subscribes(&self) -> bool {
         self.is_subscription() && !self.words[0].to_ascii_lowercase().ends_with(b"unsubscribe")
+    }
+
+    /// The login in an `AUTH` or a `HELLO`.
+    pub(super) fn login(&self) -> Option<LoginDigest> {
+        credentials(&self.words).map(|(name, password)| LoginDigest::new(name, password))
     }
 
     pub(super) fn is_ping(&self) -> bool {
@@ -256,9 +296,4 @@ impl PendingRequest {
             Kind::Write | Kind::Pop { .. } | Kind::Multi | Kind::Own => false,
         }
     }
-}
-
-/// The memory of a request's words.
-pub(super) fn bytes(words: &[Bytes]) -> usize {
-    words.iter().map(|word| word.len() + WORD_OVERHEAD_BYTES).sum()
 }

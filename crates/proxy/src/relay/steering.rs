@@ -14,24 +14,33 @@ use pontoon_kv::registry::{Reach, RequestPolicy, ResponsePolicy};
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{
-    Env, Relay,
     client::Client,
     context::Transaction,
-    lane::{Cursor, Lane},
-    link::{Link, State},
-    place::{Place, Scope, is_word, slot_of},
-    queue::InFlight,
-    request::{Kind, PendingRequest},
+    env::Env,
+    lanes::Lanes,
+    place::Place,
+    queue::Queue,
+    request::{Kind, PendingRequest, Scope},
+    subscriptions,
+    words::slot_of,
 };
 use crate::Router;
 
 /// How many requests after `MULTI` are searched for a key to choose the shard.
 const LOOKAHEAD: usize = 16;
 
+/// Decides which lane gets each request, and when.
+#[derive(Debug, Default)]
+pub(super) struct Steering {
+    mode: Mode,
+    has_used_keys: bool,
+}
+
 /// The kind of requests currently in the lanes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Mode {
     /// Only the active lane has requests, and the context may lack their effect.
+    #[default]
     Exclusive,
     /// All requests are independent. They were steered by a map with this many shards.
     Independent { shards: usize },
@@ -43,336 +52,227 @@ enum Target {
     Refuse,
 }
 
-impl Relay {
+impl Steering {
     /// Moves requests from the inbox to the lanes, until one must wait.
-    pub(super) fn steer(&mut self, env: &mut Env) {
-        while !self.client.inbox.is_empty() && !self.client.lifecycle.is_aborting() && self.steer_first(env) {
+    pub(super) fn steer(&mut self, lanes: &mut Lanes, client: &mut Client, env: &mut Env) {
+        while !client.inbox().is_empty() && !client.lifecycle().is_aborting() {
+            if !self.steer_first(lanes, client, env) {
+                break;
+            }
         }
     }
 
-    fn steer_first(&mut self, env: &mut Env) -> bool {
-        if self.may_begin_change(env.router) {
-            self.begin_change(env);
+    /// Whether the latest requests were exclusive, and so may have changed the context.
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.mode == Mode::Exclusive
+    }
+
+    /// Whether the client has accessed a key in a sharded cluster, which means that its handshake
+    /// is over.
+    pub(super) fn has_used_keys(&self) -> bool {
+        self.has_used_keys
+    }
+
+    /// Returns false if the first request must wait.
+    fn steer_first(&mut self, lanes: &mut Lanes, client: &mut Client, env: &mut Env) -> bool {
+        if may_begin_change(lanes, client, env.router) {
+            subscriptions::begin_change(client.inbox_mut().pop(), lanes, client, env);
             self.mode = Mode::Exclusive;
             return true;
         }
-        if self.client.changes.are_pending() {
+        if client.subscription_changes().are_pending() {
             return false;
         }
-        let (is_drained, independent) =
-            (self.is_drained(), Mode::Independent { shards: env.router.shard_count() });
+        let is_drained = lanes.are_drained();
+        let independent = Mode::Independent { shards: env.router.shard_count() };
         if is_drained {
-            let is_bound = env.router.is_unsharded() || self.transaction().binds_next_request();
+            let is_bound = env.router.is_unsharded() || transaction(lanes, client).binds_next_request();
             self.mode = if is_bound { Mode::Exclusive } else { independent };
-        } else if self.client.multi_shard.is_gathering()
-            || self.mode != Mode::Exclusive && self.mode != independent
-        {
+        } else if client.gather().is_active() || self.mode != Mode::Exclusive && self.mode != independent {
             return false;
         }
-        let pin = env.router.pins.get(self.client.context.database);
+        let pin = env.router.pins.get(client.context().database());
         if is_drained || self.mode == independent {
-            self.settle_scope(is_drained && self.transaction().is_open(), pin);
+            let is_in_transaction = is_drained && transaction(lanes, client).is_open();
+            resolve_scope(client, is_in_transaction, pin);
         }
-        if self.mode == independent
-            && let Some((place, count)) = self.independent_requests(pin)
-            && let Target::Shard(shard) = self.target_of(place, env.router)
-        {
-            if is_drained && self.lanes.active().transaction.is_empty() {
-                self.activate(shard, env);
-            }
-            self.has_used_keys |= matches!(place, Place::Slot(_));
-            (0..count).for_each(|_| self.assign_first(shard, env));
-            return true;
+        self.mode == independent && self.steer_independent(pin, lanes, client, env)
+            || self.steer_exclusive(pin, lanes, client, env)
+    }
+
+    /// Assigns the first command or transaction if it's independent. Returns whether it did.
+    fn steer_independent(
+        &mut self,
+        pin: Option<Slot>,
+        lanes: &mut Lanes,
+        client: &mut Client,
+        env: &mut Env,
+    ) -> bool {
+        let active = lanes.active();
+        let Some((place, count)) = independent_requests(client.inbox(), active.transaction(), pin) else {
+            return false;
+        };
+        let Target::Shard(shard) = target_of(place, active.shard(), env.router) else { return false };
+        if lanes.are_drained() && active.transaction().is_empty() {
+            lanes.activate(shard, client, env);
         }
-        let first = self.first_unassigned();
+        self.has_used_keys |= matches!(place, Place::Slot(_));
+        for _ in 0..count {
+            lanes.assign(client.inbox_mut().pop(), shard, client, env);
+        }
+        true
+    }
+
+    /// Assigns the first request to the active lane, once the other lanes are empty. Returns
+    /// whether it did.
+    fn steer_exclusive(
+        &mut self,
+        pin: Option<Slot>,
+        lanes: &mut Lanes,
+        client: &mut Client,
+        env: &mut Env,
+    ) -> bool {
+        let first = first_of(client.inbox());
+        let active = lanes.active().shard();
+        let is_drained = lanes.are_drained();
         let may_follow = !first.scope.is_wide()
             && first.is_retryable()
             && first.transaction.is_none()
-            && self.lanes.others().iter().all(|lane| lane.queue.is_empty());
-        match self.target(is_drained, pin, env.router) {
-            Target::Shard(shard) if is_drained || may_follow && shard == self.lanes.active().shard => {
-                self.activate(shard, env);
-                self.assign_first(shard, env);
+            && lanes.others().iter().all(|lane| lane.queue().is_empty());
+        match exclusive_target(pin, lanes, client, env.router) {
+            Target::Shard(shard) if is_drained || may_follow && shard == active => {
+                lanes.activate(shard, client, env);
+                lanes.assign(client.inbox_mut().pop(), shard, client, env);
             }
             Target::Refuse if is_drained => {
-                self.assign_first(self.lanes.active().shard, env);
-                self.lanes.active_mut().refuse_all(&mut self.client, env);
+                lanes.assign(client.inbox_mut().pop(), active, client, env);
+                lanes.active_mut().refuse_all(client, env);
             }
             _ => return false,
         }
         self.mode = Mode::Exclusive;
         true
     }
+}
 
-    /// Whether the first request may go to all lanes now, as a subscription change. In a
-    /// transaction, a change is an ordinary request, which the server refuses.
-    ///
-    /// Libraries send `PING` as a health check between their changes, which mustn't then wait for a
-    /// commit each. So a `PING` behind a change counts as one.
-    fn may_begin_change(&self, router: &Router) -> bool {
-        let first = self.first_unassigned();
-        if self.client.changes.are_pending() {
-            return first.is_subscription() || first.is_ping();
-        }
-        // With several shards, an earlier `PING` must remain free to leave a shard that is down.
-        let follows_pings =
-            || router.is_unsharded() && self.lanes.active().queue.iter().all(PendingRequest::is_ping);
-        first.is_subscription() && (self.is_drained() || follows_pings()) && !self.transaction().is_open()
+fn first_of(inbox: &Queue) -> &PendingRequest {
+    inbox.first().expect("the inbox has a request")
+}
+
+/// The state that the inbox's first request continues, once the lanes have drained.
+fn transaction<'a>(lanes: &'a Lanes, client: &'a Client) -> &'a Transaction {
+    first_of(client.inbox()).transaction.as_deref().unwrap_or(lanes.active().transaction())
+}
+
+/// Whether the first request may go to all lanes now, as a subscription change. In a transaction, a
+/// change is an ordinary request, which the server refuses.
+///
+/// Libraries send `PING` as a health check between their changes, which mustn't then wait for a
+/// commit each. So a `PING` behind a change counts as one.
+fn may_begin_change(lanes: &Lanes, client: &Client, router: &Router) -> bool {
+    let first = first_of(client.inbox());
+    if client.subscription_changes().are_pending() {
+        return first.is_subscription() || first.is_ping();
     }
+    // With several shards, an earlier `PING` must remain free to leave a shard that is down.
+    let follows_pings =
+        || router.is_unsharded() && lanes.active().queue().iter().all(PendingRequest::is_ping);
+    first.is_subscription()
+        && (lanes.are_drained() || follows_pings())
+        && !transaction(lanes, client).is_open()
+}
 
-    fn first_unassigned(&self) -> &PendingRequest {
-        self.client.inbox.first().expect("the inbox has a request")
+/// Decides whether the first request really concerns several shards or slots.
+fn resolve_scope(client: &mut Client, is_in_transaction: bool, pin: Option<Slot>) {
+    if client.gather().is_active() {
+        return;
     }
-
-    /// The state that the inbox's first request continues, once the lanes have drained.
-    fn transaction(&self) -> &Transaction {
-        self.first_unassigned().transaction.as_deref().unwrap_or(&self.lanes.active().transaction)
-    }
-
-    /// Decides whether the first request really concerns several shards or slots.
-    fn settle_scope(&mut self, is_in_transaction: bool, pin: Option<Slot>) {
-        let first = self.client.inbox.first_mut().expect("the inbox has a request");
-        let is_of_database = matches!(
-            first.policy,
-            RequestPolicy::MultiShard(_) | RequestPolicy::AllShards(Reach::Database, _)
-        );
-        match first.scope {
-            scope if !scope.is_wide() || self.client.multi_shard.is_gathering() => {}
-            _ if is_in_transaction || is_of_database && pin.is_some() => first.narrow(),
-            Scope::Slots(policy) => self.client.split_first(policy),
-            _ => {}
-        }
-    }
-
-    /// If the inbox starts with an independent command or transaction, returns its destination and
-    /// how many requests it consists of.
-    fn independent_requests(&self, pin: Option<Slot>) -> Option<(Place, usize)> {
-        let first = self.first_unassigned();
-        let (place, count) = match first.kind {
-            _ if first.transaction.is_some() || first.policy == RequestPolicy::Owner => return None,
-            Kind::Multi if first.words.len() == 1 && !self.lanes.active().transaction.has_watches() => {
-                let queued = || self.client.inbox.iter().skip(1).take_while(|later| later.is_ordinary());
-                let count = queued().count() + 2;
-                let last = self.client.inbox.iter().nth(count - 1)?;
-                if !matches!(last.kind, Kind::Exec { .. }) || last.seq.is_some() {
-                    return None;
-                }
-                (Place::Slot(queued().find_map(|later| slot_of(&later.words, pin))?), count)
-            }
-            _ if first.is_ordinary() => (Place::of(first, pin), 1),
-            _ => return None,
-        };
-        // A pinned database keeps all requests in order, including those for shard channels.
-        pin.map_or(place != Place::Any, |pin| place == Place::Slot(pin)).then_some((place, count))
-    }
-
-    /// The shard for the first request, which is exclusive.
-    fn target(&self, is_drained: bool, pin: Option<Slot>, router: &Router) -> Target {
-        let (first, transaction) = (self.first_unassigned(), self.transaction());
-        if first.kind == Kind::Own || router.is_unsharded() {
-            return Target::Shard(self.lanes.active().shard);
-        }
-        // Only the session that has numbered a write knows whether it was executed.
-        if first.seq.is_some() {
-            return Target::Shard(first.shard);
-        }
-        // A change that can't reach all shards had better reach none.
-        let begins_change = first.scope == Scope::Every(ResponsePolicy::AllSucceeded)
-            && !matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
-            && !self.client.multi_shard.is_gathering();
-        if begins_change && let Some(down) = router.shards().find(|shard| shard.is_down()) {
-            return if down.is_dead() { Target::Shard(down.id()) } else { Target::Wait };
-        }
-        // Behind other requests, the context may be out of date. Then a wrong place only means that
-        // the request waits for them, or that a shard refuses it.
-        let is_in_transaction = is_drained && transaction.is_open();
-        let so_far = || transaction.slot(pin, &router.pins).map(Place::Slot);
-        let place = match Place::of(first, pin) {
-            place if first.slot.is_some() => place,
-            place @ Place::Slot(_) if is_in_transaction => so_far().unwrap_or(place),
-            _ if is_in_transaction && matches!(first.kind, Kind::Exec { .. }) => {
-                so_far().unwrap_or(Place::Any)
-            }
-            _ if is_in_transaction => Place::Any,
-            Place::Ahead => {
-                let ahead = self.client.inbox.iter().take(LOOKAHEAD).find_map(|it| slot_of(&it.words, pin));
-                let is_up = |place: &Place| matches!(self.target_of(*place, router), Target::Shard(id) if !router.shard(id).is_down());
-                ahead.map(Place::Slot).or_else(so_far).filter(is_up).unwrap_or(Place::Any)
-            }
-            place => place,
-        };
-        match self.target_of(place, router) {
-            Target::Refuse if first.kind.blocks() => Target::Wait,
-            target => target,
-        }
-    }
-
-    fn target_of(&self, place: Place, router: &Router) -> Target {
-        match place {
-            Place::Slot(slot) => match router.owner(slot) {
-                Some(owner) => Target::Shard(owner),
-                None if router.refuses_unowned_slots() => Target::Refuse,
-                None => Target::Wait,
-            },
-            Place::Any if !router.shard(self.lanes.active().shard).is_down() => {
-                Target::Shard(self.lanes.active().shard)
-            }
-            _ => Target::Shard(
-                router.shards().find(|it| !it.is_down()).map_or(self.lanes.active().shard, |it| it.id()),
-            ),
-        }
-    }
-
-    /// Moves the inbox's first request to the lane of a shard.
-    fn assign_first(&mut self, shard: ShardId, env: &mut Env) {
-        let request = self.client.inbox.pop();
-        self.assign(request, shard, env);
-    }
-
-    pub(super) fn assign(&mut self, mut request: PendingRequest, shard: ShardId, env: &mut Env) {
-        self.client.multi_shard.add_lane(shard);
-        let lane = self.lanes.entry(shard);
-        let client = &mut self.client;
-        request.shard = shard;
-        if let Scope::Every(_) = request.scope {
-            client.multi_shard.begin_visit();
-        } else if request.kind == Kind::Write && is_word(&request.words, 0, "eval") {
-            client.scripts.insert(&request.words[1], [shard].into());
-        }
-        if let Some(transaction) = request.transaction.take() {
-            lane.replace_transaction(*transaction, client, env);
-        }
-        if lane.queue.is_empty() {
-            lane.deadline.on_reply(env.now);
-            if env.router.shard(shard).is_dead() && lane.refusal.is_none() && !lane.waits_for_data(&request) {
-                lane.give_up(client, env);
-            }
-        }
-        lane.queue.push(request);
-        lane.on_request(client, env);
-        lane.skip_visit_if_down(client, env);
-    }
-
-    /// Adds a lane for each known shard, unless a subscription change is pending. The change's
-    /// confirmations then reveal the new shards.
-    pub(super) fn add_missing_lanes(&mut self, router: &Router) {
-        if self.client.changes.are_pending() || self.client.multi_shard.lane_count() == router.shard_count() {
-            return;
-        }
-        // No server tracks the keys that have moved to a new shard.
-        self.client.invalidate_cache();
-        for shard in router.shards() {
-            self.client.multi_shard.add_lane(shard.id());
-            self.lanes.entry(shard.id());
-        }
-    }
-
-    /// Makes a shard's lane the active one. If that's a change, the lanes must have drained.
-    fn activate(&mut self, shard: ShardId, env: &Env) {
-        if shard == self.lanes.active().shard {
-            return;
-        }
-        self.client.multi_shard.add_lane(shard);
-        let transaction =
-            self.lanes.active_mut().replace_transaction(Transaction::default(), &self.client, env);
-        self.lanes.activate(shard);
-        self.lanes.active_mut().replace_transaction(transaction, &self.client, env);
-    }
-
-    /// Processes input on the inactive lanes, and updates all lanes after context or shard changes.
-    pub(super) fn review_lanes(&mut self, env: &mut Env) {
-        if self.client.context.listens() {
-            self.add_missing_lanes(env.router);
-        }
-        let Relay { lanes, client, mode, .. } = self;
-        lanes.others_mut().iter_mut().for_each(|lane| lane.receive(client, env));
-        // An independent transaction changes no context, but may bring its first report.
-        let unshared = client.multi_shard.take_unshared();
-        for words in if *mode == Mode::Exclusive { &unshared[..] } else { &[] } {
-            for lane in lanes.others_mut() {
-                // These are common, and a new link would need the password again.
-                let kept = [(0, "select"), (0, "auth"), (1, "setname"), (1, "setinfo")];
-                if kept.iter().any(|(at, name)| is_word(words, *at, name)) {
-                    lane.link.update([words.clone()], env.now);
-                } else {
-                    lane.drop_link(client, env.now, InFlight::MayHaveRun);
-                    lane.link = Link::new(lane.shard);
-                }
-            }
-        }
-        if client.context.has_redirect {
-            client.lifecycle.abort();
-        }
-        let pin = env.router.pins.get(client.context.database);
-        for lane in lanes.iter_mut() {
-            lane.skip_visit_if_down(client, env);
-            let shard = env.router.shard(lane.shard);
-            if lane.cursor == Cursor::Missed
-                && !client.changes.are_pending()
-                && !client.context.is_subscriber()
-            {
-                lane.cursor = Cursor::FromStart;
-            }
-            // The shard is back, and the subscriber may have missed its messages.
-            if lane.cursor == Cursor::Missed && !shard.is_down() {
-                client.lifecycle.abort();
-            }
-            let Some(first) = lane.queue.first().filter(|first| !lane.waits_for_data(first)) else {
-                continue;
-            };
-            if shard.is_dead() && !lane.awaits_long_write(env) {
-                lane.give_up(client, env);
-            } else if shard.is_down()
-                && lane.may_use_any_shard(first, pin)
-                && env.router.shards().any(|it| !it.is_down())
-            {
-                lane.drop_link(client, env.now, InFlight::MayHaveRun);
-                lane.hand_back(client);
-            }
-        }
-    }
-
-    /// Authenticates the client on every shard up front, because its password may change later.
-    pub(super) fn spread_login(&mut self, env: &mut Env) {
-        if !self.has_used_keys
-            || !self.client.context.has_login()
-            || self.client.multi_shard.is_gathering()
-            || self.client.changes.are_pending()
-        {
-            return;
-        }
-        self.add_missing_lanes(env.router);
-        for lane in self.lanes.others_mut() {
-            if matches!(lane.link.state, State::Down(None)) && !env.router.shard(lane.shard).is_down() {
-                lane.open(&self.client, env);
-            }
-        }
+    let first = client.inbox_mut().first_mut().expect("the inbox has a request");
+    let is_per_database =
+        matches!(first.policy, RequestPolicy::MultiShard(_) | RequestPolicy::AllShards(Reach::Database, _));
+    match first.scope {
+        scope if !scope.is_wide() => {}
+        _ if is_in_transaction || is_per_database && pin.is_some() => first.narrow(),
+        Scope::Slots(policy) => client.split_first(policy),
+        _ => {}
     }
 }
 
-impl Lane {
-    pub(super) fn waits_for_data(&self, request: &PendingRequest) -> bool {
-        request.kind.blocks() && !self.transaction.is_open()
-    }
-
-    /// Lets a request such as `INFO` skip this shard while it is down.
-    fn skip_visit_if_down(&mut self, client: &mut Client, env: &mut Env) {
-        if env.router.shard(self.shard).is_down()
-            && let Some(first) = self.queue.first()
-            && first.scope.is_wide()
-            && matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
-            && env.router.shards().any(|shard| !shard.is_down())
-        {
-            self.refuse_all(client, env);
+/// If the inbox starts with an independent command or transaction, returns its destination and how
+/// many requests it consists of. `active` is the transaction state of the active lane.
+fn independent_requests(inbox: &Queue, active: &Transaction, pin: Option<Slot>) -> Option<(Place, usize)> {
+    let first = first_of(inbox);
+    let (place, count) = match first.kind {
+        _ if first.transaction.is_some() || first.policy == RequestPolicy::Owner => return None,
+        Kind::Multi if first.words.len() == 1 && !active.has_watches() => {
+            let queued = || inbox.iter().skip(1).take_while(|later| later.is_ordinary());
+            let count = queued().count() + 2;
+            let last = inbox.iter().nth(count - 1)?;
+            if !matches!(last.kind, Kind::Exec { .. }) || last.seq.is_some() {
+                return None;
+            }
+            (Place::Slot(queued().find_map(|later| slot_of(&later.words, pin))?), count)
         }
-    }
+        _ if first.is_ordinary() => (Place::of(first, pin), 1),
+        _ => return None,
+    };
+    // A pinned database keeps all requests in order, including those for shard channels.
+    pin.map_or(place != Place::Any, |pin| place == Place::Slot(pin)).then_some((place, count))
+}
 
-    fn may_use_any_shard(&self, first: &PendingRequest, pin: Option<Slot>) -> bool {
-        let has_exec = || self.queue.iter().any(|request| matches!(request.kind, Kind::Exec { .. }));
-        let must_stay = first.seq.is_some()
-            || self.has_subscription_change()
-            || matches!(Place::of(first, pin), Place::Slot(_))
-            || matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec();
-        !must_stay
+/// The shard for the first request, which is exclusive.
+fn exclusive_target(pin: Option<Slot>, lanes: &Lanes, client: &Client, router: &Router) -> Target {
+    let first = first_of(client.inbox());
+    let active = lanes.active().shard();
+    if first.kind == Kind::Own || router.is_unsharded() {
+        return Target::Shard(active);
+    }
+    // Only the session that has numbered a write knows whether it was executed.
+    if first.seq.is_some() {
+        return Target::Shard(first.shard);
+    }
+    // A change that can't reach all shards had better reach none.
+    let begins_change = first.scope == Scope::Every(ResponsePolicy::AllSucceeded)
+        && !matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
+        && !client.gather().is_active();
+    if begins_change && let Some(down) = router.shards().find(|shard| shard.is_down()) {
+        return if down.is_dead() { Target::Shard(down.id()) } else { Target::Wait };
+    }
+    // Behind other requests, the context may be out of date. Then a wrong place only means that the
+    // request waits for them, or that a shard refuses it.
+    let transaction = transaction(lanes, client);
+    let is_in_transaction = lanes.are_drained() && transaction.is_open();
+    let so_far = || transaction.slot(pin, &router.pins).map(Place::Slot);
+    let is_up = |place: &Place| match target_of(*place, active, router) {
+        Target::Shard(id) => !router.shard(id).is_down(),
+        Target::Wait | Target::Refuse => false,
+    };
+    let place = match Place::of(first, pin) {
+        place if first.slot.is_some() => place,
+        place @ Place::Slot(_) if is_in_transaction => so_far().unwrap_or(place),
+        _ if is_in_transaction && matches!(first.kind, Kind::Exec { .. }) => so_far().unwrap_or(Place::Any),
+        _ if is_in_transaction => Place::Any,
+        Place::Ahead => {
+            let ahead = client.inbox().iter().take(LOOKAHEAD).find_map(|later| slot_of(&later.words, pin));
+            ahead.map(Place::Slot).or_else(so_far).filter(is_up).unwrap_or(Place::Any)
+        }
+        place => place,
+    };
+    match target_of(place, active, router) {
+        Target::Refuse if first.kind.blocks() => Target::Wait,
+        target => target,
+    }
+}
+
+/// Finds the shard for a place, given the shard of the active lane.
+fn target_of(place: Place, active: ShardId, router: &Router) -> Target {
+    match place {
+        Place::Slot(slot) => match router.owner(slot) {
+            Some(owner) => Target::Shard(owner),
+            None if router.refuses_unowned_slots() => Target::Refuse,
+            None => Target::Wait,
+        },
+        Place::Any if !router.shard(active).is_down() => Target::Shard(active),
+        _ => Target::Shard(router.shards().find(|shard| !shard.is_down()).map_or(active, |shard| shard.id())),
     }
 }

@@ -12,13 +12,7 @@ use super::{
 };
 use crate::{
     RelayId, Router, local_reads,
-    relay::{
-        Env,
-        context::{Context, Identity},
-        link::{Link, LinkEnd, Received},
-        merge::is_error,
-        sharing::allows_sharing,
-    },
+    relay::{Context, Env, Identity, Link, LinkEnd, Received, allows_sharing, is_error},
     router::RouteId,
     timing::DOUBT_AFTER,
 };
@@ -92,7 +86,7 @@ impl Pipeline {
     }
 
     pub(super) fn id(&self) -> RelayId {
-        self.context.relay
+        self.context.relay()
     }
 
     pub(super) fn suits(&self, identity: &Identity, route: RouteId) -> bool {
@@ -100,7 +94,7 @@ impl Pipeline {
     }
 
     pub(super) fn is_ready(&self) -> bool {
-        self.link.state.is_ready()
+        self.link.is_ready()
     }
 
     pub(super) fn closed_at(&self) -> Option<Duration> {
@@ -108,7 +102,7 @@ impl Pipeline {
     }
 
     pub(super) fn has_link(&self, id: u64) -> bool {
-        self.link.has_id(id)
+        self.link.id() == Some(id)
     }
 
     pub(super) fn end(&mut self) -> Option<LinkEnd<'_>> {
@@ -118,9 +112,9 @@ impl Pipeline {
     /// Sends a read, and returns its number.
     pub(super) fn send(&mut self, seat: Seat, words: &[Bytes], now: Duration, router: &Router) -> u64 {
         let local_reads = &router.shard(ShardId::default()).local_reads;
-        let is_local = local_reads.is_enabled(self.context.database)
+        let is_local = local_reads.is_enabled(self.context.database())
             && self.link.member().is_some_and(|server| local_reads.allows(server));
-        Envelope { is_local, ..Envelope::default() }.encode(words, &mut self.link.to_server);
+        self.link.send(Envelope { is_local, ..Envelope::default() }, words);
         let number = self.first + self.reads.len() as u64;
         let confirms = (!is_local).then(|| local_reads.position());
         self.reads.push_back(Some(InFlight { seat, sent_at: now, confirms }));
@@ -139,7 +133,7 @@ impl Pipeline {
             || !allows_sharing(self.route, env.now, env.router)
             || self.crowded_at + limits.pause <= env.now
             // Only version 0.1.0 sends a reply of this size.
-            || self.link.from_server.len() > 2 * UNORDERED_REPLY_BYTES_MAX
+            || self.link.input_bytes() > 2 * UNORDERED_REPLY_BYTES_MAX
         {
             self.close(seats, env.now);
         }
@@ -200,7 +194,7 @@ impl Pipeline {
         let Some(read) = self.finish(number, outcome, seats) else { return };
         if is_reply {
             env.router.counts.pipelined_reads += 1;
-            self.link.state.stream().expect("a reply has a link").replies.increment();
+            self.link.on_request_ended();
             if let Some(position) = read.confirms {
                 env.router.shard_mut(ShardId::default()).local_reads.on_linearizable_read(position);
             }

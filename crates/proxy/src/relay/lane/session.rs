@@ -42,7 +42,8 @@ impl Session {
     pub(super) fn number(
         &mut self,
         known: Option<Seq>,
-        (relay, need): (RelayId, Need),
+        relay: RelayId,
+        need: Need,
         shard: ShardId,
         router: &mut Router,
     ) -> Option<(SessionId, Seq, Seq)> {

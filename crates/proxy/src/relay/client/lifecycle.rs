@@ -10,7 +10,7 @@
 
 /// The state of a client connection. It changes only through this type's methods.
 #[derive(Debug)]
-pub(super) struct Lifecycle(State);
+pub(crate) struct Lifecycle(State);
 
 #[derive(Debug, Clone, Copy)]
 enum State {
@@ -26,7 +26,7 @@ enum State {
 /// Why a connection is ending, which determines the fate of a blocking command. Later variants
 /// override earlier ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Ending {
+enum Ending {
     /// The client has sent `QUIT`, or a request that the connection can't survive.
     LastRequest,
     /// The proxy is stopping, but the client is still waiting for its replies.
@@ -38,54 +38,60 @@ pub(super) enum Ending {
 impl Lifecycle {
     pub(super) const OPEN: Lifecycle = Lifecycle(State::Open);
 
-    pub(super) fn ending(&self) -> Option<Ending> {
-        match self.0 {
-            State::Open => None,
-            State::HalfClosed => Some(Ending::ClientLeft),
-            State::Aborting(ending) | State::Closing(ending) => Some(ending),
-        }
+    /// Whether neither side has begun to close the connection.
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.0, State::Open)
     }
 
-    pub(super) fn has_left(&self) -> bool {
+    /// Whether the client has closed its side of the connection.
+    pub(crate) fn has_left(&self) -> bool {
         matches!(self.ending(), Some(Ending::ClientLeft))
     }
 
     /// Whether blocking commands must stop waiting for data.
-    pub(super) fn ends_waits(&self) -> bool {
+    pub(crate) fn ends_waits(&self) -> bool {
         matches!(self.ending(), Some(Ending::Drain | Ending::ClientLeft))
     }
 
     /// Whether the relay takes no more requests.
-    pub(super) fn is_closing(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         matches!(self.0, State::Aborting(_) | State::Closing(_))
     }
 
-    pub(super) fn is_aborting(&self) -> bool {
+    pub(crate) fn is_aborting(&self) -> bool {
         matches!(self.0, State::Aborting(_))
     }
 
-    pub(super) fn on_input_ended(&mut self) {
+    pub(crate) fn on_input_ended(&mut self) {
         match self.0 {
             State::Open | State::HalfClosed => self.0 = State::HalfClosed,
             State::Aborting(_) | State::Closing(_) => self.close_for(Ending::ClientLeft),
         }
     }
 
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.close_for(Ending::LastRequest);
     }
 
-    pub(super) fn drain(&mut self) {
+    pub(crate) fn drain(&mut self) {
         self.close_for(Ending::Drain);
     }
 
-    pub(super) fn abort(&mut self) {
+    pub(crate) fn abort(&mut self) {
         self.0 = State::Aborting(self.at_least(Ending::LastRequest));
     }
 
     /// Records that the relay has failed all its requests.
-    pub(super) fn on_aborted(&mut self) {
+    pub(crate) fn on_aborted(&mut self) {
         self.0 = State::Closing(self.at_least(Ending::LastRequest));
+    }
+
+    fn ending(&self) -> Option<Ending> {
+        match self.0 {
+            State::Open => None,
+            State::HalfClosed => Some(Ending::ClientLeft),
+            State::Aborting(ending) | State::Closing(ending) => Some(ending),
+        }
     }
 
     fn close_for(&mut self, ending: Ending) {

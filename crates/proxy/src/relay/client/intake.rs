@@ -7,36 +7,35 @@ use pontoon_connection::{is_http, protocol::PROXY};
 use pontoon_kv::{limits::COMMAND_PARTS_MAX, registry::ResponsePolicy};
 use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::Slot, encode};
 
-use super::{
-    Env,
-    lifecycle::Lifecycle,
-    merge::slot_of_scan,
-    place::{Scope, is_word},
-    request::{Kind, PendingRequest},
+use super::lifecycle::Lifecycle;
+use crate::{
+    Router,
+    relay::{
+        env::Env,
+        frames::OK,
+        merge::slot_of_scan,
+        request::{Kind, PendingRequest, Scope},
+        words::{is_word, redirect_at},
+    },
 };
-use crate::Router;
-
-pub(super) const OK: Bytes = Bytes::from_static(b"+OK\r\n");
 
 /// Longer input is assumed to have writes, because parsing it would delay the other clients.
 const SCANNED_BYTES_MAX: usize = 256 << 10;
 
+/// Turns a client's input into requests, and gives each a position.
 #[derive(Debug)]
-pub(super) struct Intake {
+pub(crate) struct Intake {
     parser: RequestParser,
-    /// Number of requests so far.
-    pub(super) count: u64,
-    /// The time of the latest request.
-    pub(super) received_at: Duration,
+    count: u64,
+    received_at: Duration,
     /// When the next request arrived, if a shared pipeline has held it since.
-    pub(super) held_since: Option<Duration>,
+    held_since: Option<Duration>,
     /// Whether the open transaction contains a write, or `None` outside `MULTI`. The server may
     /// have refused any of these commands, so this is used only to decide when later writes are
     /// sent.
     transaction_has_write: Option<bool>,
     reply_mode: ReplyMode,
-    /// The server that hosts the target of the latest `REDIRECT`. No other server would accept it.
-    pub(super) redirect_member: Option<u64>,
+    redirect_member: Option<u64>,
 }
 
 /// The `CLIENT REPLY` mode. The proxy implements it locally, because it needs a server reply to
@@ -80,8 +79,23 @@ impl Intake {
         }
     }
 
+    /// Number of requests so far, which is also the position of the next one.
+    pub(crate) fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// The time of the latest request.
+    pub(crate) fn received_at(&self) -> Duration {
+        self.received_at
+    }
+
+    /// The server that hosts the target of the latest `REDIRECT`. No other server would accept it.
+    pub(crate) fn redirect_member(&self) -> Option<u64> {
+        self.redirect_member
+    }
+
     /// The memory of a request that has arrived in part.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.parser.bytes()
     }
 
@@ -125,8 +139,17 @@ impl Intake {
         PendingRequest { position: self.count - 1, policy, ..PendingRequest::new(words, kind, now) }
     }
 
+    /// Records a read that bypassed the relay, so that a drain doesn't take the client for idle. If
+    /// the read is handed back, it keeps its arrival time as the next request.
+    pub(super) fn on_shared_read(&mut self, received_at: Duration, is_handed_back: bool) {
+        self.received_at = received_at;
+        if is_handed_back {
+            self.held_since = Some(received_at);
+        }
+    }
+
     /// Returns the [`count`](Self::count) just past the last write in the unparsed input `rest`.
-    pub(super) fn writes_end(&self, rest: &[u8], env: &Env) -> u64 {
+    pub(crate) fn writes_end(&self, rest: &[u8], env: &Env) -> u64 {
         if rest.len() > SCANNED_BYTES_MAX {
             return u64::MAX;
         }
@@ -198,24 +221,6 @@ impl Intake {
         }
         request
     }
-}
-
-pub(super) fn is_tracking(words: &[Bytes]) -> bool {
-    is_word(words, 0, "client") && is_word(words, 1, "tracking")
-}
-
-/// The protocol version that a request asks for, if it's a `HELLO` with arguments.
-pub(super) fn hello_version(words: &[Bytes]) -> Option<&Bytes> {
-    if is_word(words, 0, "hello") { words.get(1) } else { None }
-}
-
-/// The position of `REDIRECT` in `CLIENT TRACKING`. The next word names a client of one server.
-pub(super) fn redirect_at(words: &[Bytes]) -> Option<usize> {
-    let is = |at: usize, name: &str| is_word(words, at, name);
-    if !is_tracking(words) {
-        return None;
-    }
-    (3..words.len()).find(|&at| is(at, "redirect") && !is(at - 1, "prefix"))
 }
 
 /// The reply to `PROXY WARNINGS`: a list of texts.

@@ -14,11 +14,12 @@ use self::{
     pipeline::Pipeline,
     seats::{Outcome, Pass, Read, Seats, State},
 };
-use super::{
-    Env, LinkEnd, Relay,
-    sharing::{SHARED_BYTES_MAX, shareable_read},
+use crate::{
+    RelayId, Router,
+    relay::{Env, LinkEnd, Relay, SHARED_BYTES_MAX, shareable_read},
+    router::RouteId,
+    timing::TICK,
 };
-use crate::{RelayId, Router, router::RouteId, timing::TICK};
 
 /// The thresholds of auto-pipelining. None affects correctness, so the simulator varies them.
 #[derive(Debug, Clone, Copy)]
@@ -97,15 +98,15 @@ impl Pipelines {
         if !may_open && self.all.is_empty() {
             return false;
         }
-        let until = relay.client.proved_at.map_or(Duration::ZERO, |at| at + self.limits.proof_ttl);
+        let until = relay.sharing_verified_at().map_or(Duration::ZERO, |at| at + self.limits.proof_ttl);
         if until <= now || self.seats.is_paused(seat, now) {
             return false;
         }
         let Some(route) = relay.shareable_route(now, router) else { return false };
-        let identity = relay.client.context.identity();
+        let identity = relay.context().identity();
         match self.all.iter().find(|pipeline| pipeline.suits(&identity, route)) {
             Some(pipeline) if pipeline.is_ready() => {
-                let pass = Pass { pipeline: pipeline.id(), until, read_at: relay.client.intake.received_at };
+                let pass = Pass { pipeline: pipeline.id(), until, read_at: relay.last_request_at() };
                 self.seats.set(seat, State::Idle(pass));
                 return true;
             }
@@ -158,20 +159,15 @@ impl Pipelines {
             State::Idle(pass) => (pass, None),
             State::Shared(pass, read) => (pass, Some(read)),
         };
-        let client = &mut relay.client;
-        // A drain must not take the client as idle.
-        client.intake.received_at = pass.read_at;
-        match read {
+        let unanswered = match read {
             Some(Read { outcome: Some(Outcome::Reply(reply)), .. }) => {
-                client.buffers.to_client.extend_from_slice(&reply);
+                relay.buffers().to_client.extend_from_slice(&reply);
+                None
             }
-            Some(Read { mut request, .. }) => {
-                request.extend_from_slice(&client.buffers.from_client);
-                client.buffers.from_client = request;
-                client.intake.held_since = Some(pass.read_at);
-            }
-            None => {}
-        }
+            Some(Read { request, .. }) => Some(request),
+            None => None,
+        };
+        relay.on_sharing_ended(pass.read_at, unanswered);
     }
 
     /// Processes the servers' bytes and the time limits.
@@ -211,7 +207,8 @@ impl Pipelines {
     }
 
     fn open(&mut self, relay: &Relay, route: RouteId, env: &mut Env) {
-        let (context, logins) = (&relay.client.context, &env.router.logins);
+        let context = relay.context();
+        let logins = &env.router.logins;
         // A client stays logged in after its password has been removed, but a new link would fail.
         if context.login_digest().map_or(!logins.are_required, |login| logins.contains(login)) {
             self.all.push(Pipeline::open(self.next_id, context.identity(), route, env));
