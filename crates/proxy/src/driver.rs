@@ -187,7 +187,9 @@ impl Proxy {
     }
 
     async fn serve(self: Rc<Proxy>, listener: Listener, stop: impl Future<Output = ()>) -> io::Result<()> {
-        let (listener, mut stop, mut clients) = (listener.register()?, pin!(stop), JoinSet::new());
+        let listener = listener.register()?;
+        let mut stop = pin!(stop);
+        let mut clients = JoinSet::new();
         let (close, closed) = oneshot::channel::<()>();
         let mut unstarted = Some(self.clone().run_router(closed));
         let mut router = unstarted.take_if(|_| !self.settings.is_lazy).map(spawn_local);
@@ -249,7 +251,8 @@ impl Proxy {
 
     /// Drives the router until `close` ends, and the sessions are closed.
     async fn run_router(self: Rc<Proxy>, close: impl Future) {
-        let (mut transport, mut close) = (Transport::new(self.settings.clerk.clone()), pin!(close));
+        let mut transport = Transport::new(self.settings.clerk.clone());
+        let mut close = pin!(close);
         let mut is_closing = false;
         spawn_local(self.clone().log_problems());
         spawn_local(credentials::watch(self.clone()));
@@ -281,7 +284,8 @@ impl Proxy {
 
     /// Logs when a persistent problem starts and when it ends.
     async fn log_problems(self: Rc<Proxy>) {
-        let (mut failing, mut alone) = (0, 0);
+        let mut failing = 0;
+        let mut alone = 0;
         loop {
             sleep(CHECK_INTERVAL).await;
             let router = self.router.borrow();

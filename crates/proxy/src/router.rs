@@ -191,7 +191,8 @@ impl Router {
 
     /// Returns the relays that were woken since the last call.
     pub fn take_woken(&mut self) -> Woken {
-        let (mut granted, mut wakes_all) = (mem::take(&mut self.client_ids.woken), false);
+        let mut granted = mem::take(&mut self.client_ids.woken);
+        let mut wakes_all = false;
         for shard in self.shards_mut() {
             granted.append(&mut shard.sessions.woken);
             granted.append(&mut shard.barriers.woken);
@@ -282,7 +283,7 @@ impl Router {
 
     fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
         let shard = self.others.get_mut(&id).unwrap_or(&mut self.lowest);
-        let map = shard.step(now, input, (&self.name, &self.secret), &mut self.counts);
+        let map = shard.step(now, input, &self.name, &self.secret, &mut self.counts);
         self.moved_requeues.append(&mut shard.moved_requeues);
         match map {
             Some(Ok(shards)) => self.on_map(&shards, now),

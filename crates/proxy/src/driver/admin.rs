@@ -42,7 +42,8 @@ pub(super) async fn serve(listener: TcpListener, proxy: Rc<Proxy>) {
 fn respond(request: &Request<Incoming>, proxy: &Proxy) -> Response<Full<Bytes>> {
     let (status, text) = match request.uri().path() {
         "/metrics" => {
-            let (clients, memory_bytes) = (proxy.wakers.borrow().len(), proxy.memory.bytes());
+            let clients = proxy.wakers.borrow().len();
+            let memory_bytes = proxy.memory.bytes();
             let own = proxy.router.borrow().metrics(proxy.start.elapsed(), clients, memory_bytes);
             (
                 StatusCode::OK,
@@ -73,7 +74,8 @@ fn respond(request: &Request<Incoming>, proxy: &Proxy) -> Response<Full<Bytes>> 
 fn certificate_metrics(tls: &Acceptor) -> String {
     let seconds =
         |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
-    let (mut registry, mut text) = (Registry::with_prefix("pontoon"), String::new());
+    let mut registry = Registry::with_prefix("pontoon");
+    let mut text = String::new();
     register_metric(
         &mut registry,
         "certificate_expiry_timestamp_seconds",

@@ -117,10 +117,13 @@ async fn relay_bytes(
     writer: &mut Writer,
 ) -> bool {
     let waker = Waker::from(interrupt.clone());
-    let (mut share, mut streams, mut is_gone) =
-        (proxy.memory.share(waker.clone()), LinkStreams::default(), false);
-    let (mut timer, mut timer_at) = (pin!(sleep_until(proxy.start)), None);
-    let (mut needs_flush, seated) = (false, Seated::new(proxy).await);
+    let mut share = proxy.memory.share(waker.clone());
+    let mut streams = LinkStreams::default();
+    let mut is_gone = false;
+    let mut timer = pin!(sleep_until(proxy.start));
+    let mut timer_at = None;
+    let mut needs_flush = false;
+    let seated = Seated::new(proxy).await;
     let mut progress = 0;
     loop {
         pontoon_os::prefetch(relay);
@@ -175,7 +178,8 @@ async fn relay_bytes(
             }
         }
         share.pace(relay, progress);
-        let (takes_requests, takes_replies) = (relay.takes_requests(), relay.takes_replies());
+        let takes_requests = relay.takes_requests();
+        let takes_replies = relay.takes_replies();
         if proxy.drains_from.get().is_none() && seated.admit(relay, now) {
             if !(is_gone || needs_flush) && streams.are_quiet(&waker) {
                 needs_flush = seated.serve(reader, writer, relay, &interrupt).await;
@@ -186,7 +190,8 @@ async fn relay_bytes(
         let is_refusing = relay.is_refusing();
         let (Buffers { from_client, to_client }, mut links) = relay.ends();
         let has_replies = !to_client.is_empty() || needs_flush;
-        let (input, output) = (from_client.len(), to_client.len());
+        let input_bytes = from_client.len();
+        let output_bytes = to_client.len();
         tokio::select! {
             biased;
             written = write(writer, to_client, &mut needs_flush), if has_replies => is_gone = written.is_err(),
@@ -203,7 +208,8 @@ async fn relay_bytes(
             () = interrupt.raised() => {}
         }
         let Buffers { from_client, to_client } = relay.buffers();
-        progress += (from_client.len().saturating_sub(input) + output.saturating_sub(to_client.len())) as u64;
+        progress += (from_client.len().saturating_sub(input_bytes)
+            + output_bytes.saturating_sub(to_client.len())) as u64;
     }
 }
 

@@ -64,7 +64,8 @@ async fn log_in(proxy: &Proxy) -> Option<Result<(), String>> {
         members_max: 0,
         ..proxy.settings.clerk.clone()
     };
-    let (mut transport, mut pool) = (Transport::new(options.clone()), Pool::<()>::new(options, 0));
+    let mut transport = Transport::new(options.clone());
+    let mut pool = Pool::<()>::new(options, 0);
     let started = Instant::now();
     pool.step(Duration::ZERO, Input::Tick);
     pool.maintain();

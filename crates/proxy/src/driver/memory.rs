@@ -105,10 +105,8 @@ impl Memory {
 
     /// Adds a client. `waker` is called if it's evicted, or may receive again.
     pub(super) fn share(&self, waker: Waker) -> Share<'_> {
-        let (number, client) = (
-            self.next_number.replace(self.next_number.get() + 1),
-            Rc::new(Client { waker: Some(waker), ..Client::default() }),
-        );
+        let number = self.next_number.replace(self.next_number.get() + 1);
+        let client = Rc::new(Client { waker: Some(waker), ..Client::default() });
         self.clients.borrow_mut().insert(number, client.clone());
         Share {
             memory: self,
@@ -134,7 +132,8 @@ impl Memory {
 
     /// Runs `work` with the pool, then wakes the waiting clients that now have room.
     fn with_pool<T>(&self, work: impl FnOnce(&mut Pool, Instant) -> T) -> T {
-        let (mut pool, now) = (self.replies.borrow_mut(), Instant::now());
+        let mut pool = self.replies.borrow_mut();
+        let now = Instant::now();
         let result = work(&mut pool, now);
         while let Some(number) = pool.admit(now) {
             self.wake(number);
@@ -185,7 +184,8 @@ impl Share<'_> {
     /// number of bytes that the client has sent and read.
     pub(super) fn pace(&mut self, relay: &mut Relay, progress: u64) {
         let [_, _, bytes] = relay.buffered_bytes();
-        let (id, has_output) = (self.number, !relay.buffers().to_client.is_empty());
+        let id = self.number;
+        let has_output = !relay.buffers().to_client.is_empty();
         self.reply_bytes = bytes;
         self.reader = match has_output {
             true => Reader::Behind,

@@ -66,10 +66,12 @@ impl Shared {
 
 /// Serves the links of all pipelines, and never returns.
 pub(super) async fn run(proxy: Rc<Proxy>) {
-    let (mut streams, mut timer) = (LinkStreams::default(), pin!(sleep_until(proxy.start)));
+    let mut streams = LinkStreams::default();
+    let mut timer = pin!(sleep_until(proxy.start));
     poll_fn(|context| {
         let Shared { machine, waker, tasks } = &proxy.pipelines;
-        let (machine, now) = (&mut *machine.borrow_mut(), proxy.start.elapsed());
+        let machine = &mut *machine.borrow_mut();
+        let now = proxy.start.elapsed();
         loop {
             // After a stall, received bytes must be processed before timeouts.
             streams.follow(machine.links(), &proxy, now);
@@ -104,8 +106,8 @@ impl<'a> Seated<'a> {
     /// Gives the current task a seat.
     pub(super) async fn new(proxy: &'a Proxy) -> Seated<'a> {
         let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-        let (seat, mut tasks) =
-            (proxy.pipelines.with(Pipelines::add_client), proxy.pipelines.tasks.borrow_mut());
+        let seat = proxy.pipelines.with(Pipelines::add_client);
+        let mut tasks = proxy.pipelines.tasks.borrow_mut();
         if tasks.len() <= seat.index() {
             tasks.resize_with(seat.index() + 1, Task::default);
         }
@@ -135,7 +137,8 @@ impl<'a> Seated<'a> {
         interrupt: &Interrupt,
     ) -> bool {
         let Proxy { pipelines, router, start, .. } = self.proxy;
-        let (mut sharing, mut needs_flush) = (Sharing::Idle, false);
+        let mut sharing = Sharing::Idle;
+        let mut needs_flush = false;
         while sharing != Sharing::Off && !needs_flush && relay.buffers().to_client.is_empty() {
             // A long-lived buffer would have left the CPU's cache by the time of the next reply.
             relay.buffers().to_client = BytesMut::new();

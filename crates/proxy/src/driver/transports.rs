@@ -108,7 +108,8 @@ impl Carrier {
         SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
         pontoon_os::limit_unacknowledged(&socket, UNACKNOWLEDGED_TIMEOUT)?;
         let (mut reader, mut writer) = transport::open(options, &self.server.name, socket).await?;
-        let (mut request, mut reply) = (BytesMut::new(), String::new());
+        let mut request = BytesMut::new();
+        let mut reply = String::new();
         encode_request(&[PROXY, "STREAMS", &VERSION.to_string()], &mut request);
         writer.write_all(&request).await?;
         writer.flush().await?;

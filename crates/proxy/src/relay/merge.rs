@@ -40,7 +40,8 @@ pub(super) fn combine(policy: ResponsePolicy, pieces: &[Piece], words: &[Bytes],
             _ => failed.reply.clone(),
         };
     }
-    let (first, all) = (&pieces[0].reply, || replies().flat_map(|reply| elements(reply)));
+    let first = &pieces[0].reply;
+    let all = || replies().flat_map(|reply| elements(reply));
     let reduce = |choose: fn(Bytes, Bytes) -> Bytes| {
         let each = |one: Vec<Bytes>, other| one.into_iter().zip(other).map(|(a, b)| choose(a, b)).collect();
         array(&replies().map(|reply| elements(reply)).reduce(each).unwrap_or_default())
@@ -247,7 +248,8 @@ fn number(value: i64) -> Bytes {
 fn elements(reply: &[u8]) -> Vec<Bytes> {
     let Some((b'*', rest)) = reply.split_first() else { return Vec::new() };
     let start = rest.iter().position(|byte| *byte == b'\n').map_or(rest.len(), |end| end + 1);
-    let (mut parser, mut rest) = (FrameParser::default(), BytesMut::from(&rest[start..]));
+    let mut parser = FrameParser::default();
+    let mut rest = BytesMut::from(&rest[start..]);
     std::iter::from_fn(|| parser.parse(&mut rest).ok()?).collect()
 }
 

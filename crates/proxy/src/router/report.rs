@@ -108,7 +108,8 @@ impl Router {
         let mut family =
             |name: &str, help: &str, samples| register_metric(&mut registry, name, help, samples);
         let route = |shard: &Shard| {
-            let (server, cluster) = (shard.server()?, self.cluster_id()?);
+            let server = shard.server()?;
+            let cluster = self.cluster_id()?;
             let mut labels = vec![
                 ("cluster", cluster.to_string()),
                 ("member", server.member.to_string()),

@@ -144,7 +144,8 @@ impl Shard {
         &mut self,
         now: Duration,
         input: Input,
-        (proxy_name, secret): (&str, &str),
+        proxy_name: &str,
+        secret: &str,
         counts: &mut Counts,
     ) -> Option<Result<Shards, String>> {
         if matches!(input, Input::Close) {

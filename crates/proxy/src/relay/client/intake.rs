@@ -153,7 +153,9 @@ impl Intake {
         if rest.len() > SCANNED_BYTES_MAX {
             return u64::MAX;
         }
-        let (mut ahead, mut rest, mut lifecycle) = (Intake::new(), BytesMut::from(rest), Lifecycle::OPEN);
+        let mut ahead = Intake::new();
+        let mut rest = BytesMut::from(rest);
+        let mut lifecycle = Lifecycle::OPEN;
         let requests = std::iter::from_fn(|| ahead.next(&mut rest, &mut lifecycle, env));
         requests
             .filter(|request| request.kind.writes())
@@ -165,7 +167,8 @@ impl Intake {
         let is = |at: usize, name: &str| is_word(&words, at, name);
         let (mut kind, policy) = Kind::of(&words);
         let scope = Scope::of(policy, &words, env.router.splits_commands);
-        let (mut mode, mut reply) = (None, None);
+        let mut mode = None;
+        let mut reply = None;
         match (kind, words.len()) {
             (Kind::OfServer, _) if is(0, "multi") => {
                 self.transaction_has_write.get_or_insert(false);

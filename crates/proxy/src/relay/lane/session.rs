@@ -48,7 +48,8 @@ impl Session {
         router: &mut Router,
     ) -> Option<(SessionId, Seq, Seq)> {
         assert!(known.is_none() || self.pooled().is_some(), "a write's number has outlived its session");
-        if let (Need::Pop(_), Session::InUse(pooled)) = (need, &*self)
+        if let Need::Pop(_) = need
+            && let Session::InUse(pooled) = self
             && pooled.ack == pooled.next
             && !router.shard(shard).sessions.is_lent_for(pooled.session, need)
         {
@@ -81,7 +82,9 @@ impl Session {
 
     /// Records that the requests up to this number have ended.
     pub(super) fn acknowledge(&mut self, seq: Option<Seq>) {
-        if let (Some(pooled), Some(seq)) = (self.pooled(), seq) {
+        if let Some(pooled) = self.pooled()
+            && let Some(seq) = seq
+        {
             pooled.ack = Seq(seq.0 + 1);
         }
     }

@@ -41,7 +41,8 @@ impl Latency {
         self.samples.push_back((now, now.saturating_sub(sent_at)));
         let mut times: Vec<Duration> = self.samples.iter().map(|(_, time)| *time).collect();
         times.sort_unstable();
-        let (min, upper_quartile) = (times[0], times[times.len() * 3 / 4]);
+        let min = times[0];
+        let upper_quartile = times[times.len() * 3 / 4];
         self.summary = Some(Summary {
             floor: min.saturating_sub((upper_quartile - min) * 2),
             min,
