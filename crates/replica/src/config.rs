@@ -61,8 +61,8 @@ pub struct Config {
     pub window_bytes_max: u64,
     /// The size of the key range in one round of the [consistency check](pontoon_kv::consistency).
     pub check_range_bytes: u64,
-    /// Microseconds with a lower step limit that repay one step of a failed write.
-    pub rest_factor: u64,
+    /// Microseconds of cooldown, with a lower step limit, per step of a sender's failed write.
+    pub cooldown_factor: u64,
 }
 
 impl Config {
@@ -91,7 +91,7 @@ impl Config {
             log_bytes_max: Some(128 << 20),
             window_bytes_max: 8 << 20,
             check_range_bytes: CHECK_RANGE_BYTES,
-            rest_factor: 32,
+            cooldown_factor: 32,
         }
     }
 }

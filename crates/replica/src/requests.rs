@@ -342,7 +342,7 @@ impl Requests {
     pub(crate) fn on_costly_failures(&mut self, failures: Vec<CostlyFailure>, now: u64) {
         for failure in failures {
             let Some((origin, waiter)) = self.session.origin(failure.session, failure.seq) else { continue };
-            let until = self.step_limits.on_waste(origin, failure, now);
+            let until = self.step_limits.on_failure(origin, failure, now);
             if until > now
                 && let Some(waiter) = waiter
             {

@@ -88,7 +88,7 @@ impl Run {
         };
         let steps = budget.unwrap_or(rng.within((1 << 17, 1 << 18)) as u32);
         setup.config.limits.write_steps_max = steps;
-        setup.config.rest_factor = rng.within((32, 48));
+        setup.config.cooldown_factor = rng.within((32, 48));
         println!("seed {seed}: {} servers, {steps} steps of {} ns", setup.servers, setup.step_ns);
         let mut world = World::new(setup.clone(), Trace::Off);
         let addresses = world.servers().map(|server| world.address_of(server)).collect();
@@ -111,7 +111,7 @@ impl Run {
 
     /// The documented time between the full attempts of a server's only failing connection.
     fn rest_us(&self) -> u64 {
-        self.budget() * self.setup.config.rest_factor * self.setup.servers as u64
+        self.budget() * self.setup.config.cooldown_factor * self.setup.servers as u64
     }
 
     fn scans(&self, cost: Cost) -> u64 {
