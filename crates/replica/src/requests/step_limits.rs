@@ -6,6 +6,7 @@
 //! any factor. A throttled write may be valid, so only real failures keep the throttling going.
 
 use std::{
+    cmp::Ordering,
     collections::BTreeMap,
     hash::{DefaultHasher, Hash, Hasher},
 };
@@ -51,7 +52,7 @@ pub(crate) struct StepLimits {
     /// Without this bound, many pollers would cause timeouts, reconnect, and count as new again.
     kinds: BTreeMap<Kind, KindFailures>,
     connections: BTreeMap<u32, Connection>,
-    /// The number of connections that have [`Cooldowns`].
+    /// The number of connections that are [`History::Failing`].
     failing: u64,
 }
 
@@ -63,23 +64,57 @@ struct KindFailures {
     is_at_fault: bool,
 }
 
+/// The limit under which a write has failed, judging by the steps that it took.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    /// The write took more steps than the reduced limit allows.
+    Full,
+    /// The write used up the reduced limit.
+    Reduced,
+    /// The write took fewer steps, because it had the minimal limit or failed early by itself.
+    Minimal,
+}
+
+/// A connection's recent failures.
+///
+/// Invariant: only a [`History::Failing`] connection is demoted or has its own cooldown.
 #[derive(Clone, Copy)]
 struct Connection {
+    history: History,
+    standing: Standing,
+    cooldown: Cooldown,
     /// Whether one of its writes has failed by itself, rather than being throttled.
     is_at_fault: bool,
     /// The time at which the connection gets its latest error.
     failed_at: u64,
-    /// Set from the second failure on, which makes the connection *failing*.
-    cooldowns: Option<Cooldowns>,
 }
 
-#[derive(Clone, Copy, Default)]
-struct Cooldowns {
-    /// A connection counts as *new* until this is set.
-    minimal_until: Option<u64>,
-    /// Once this is set, a connection that is at fault ignores its user's cooldowns. Otherwise a tight
-    /// loop would take all of its user's full attempts.
-    reduced_until: Option<u64>,
+/// How often a connection has failed recently.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum History {
+    Clean,
+    FailedOnce,
+    /// The connection has failed at least twice, so each failure can start a cooldown.
+    Failing,
+}
+
+/// Decides when a connection gets the minimal limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// The connection shares the reduced attempts of each [`Kind`] with all other new connections.
+    New,
+    /// The reduced limit hasn't helped this connection, so it has its own time at the minimal one.
+    Demoted { minimal_until: u64 },
+}
+
+/// Decides when a connection gets the reduced limit instead of the full budget.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cooldown {
+    /// The connection follows its user's cooldown, and its failed full attempts extend that.
+    Shared,
+    /// A connection that is at fault now ignores its user's cooldown. Otherwise a tight loop would
+    /// take all of its user's full attempts.
+    Own { reduced_until: u64 },
 }
 
 impl StepLimits {
@@ -117,8 +152,8 @@ impl StepLimits {
                 || failures.is_at_fault && self.users.contains_key(&(kind.user, kind.database))
         });
         self.connections.retain(|_, connection| now < connection.failed_at + MEMORY_MS / self.tick_ms);
-        self.failing =
-            self.connections.values().filter(|connection| connection.cooldowns.is_some()).count() as u64;
+        let is_failing = |connection: &&Connection| connection.history == History::Failing;
+        self.failing = self.connections.values().filter(is_failing).count() as u64;
     }
 
     /// Returns the step limit of a write that is proposed now, or `None` for the full budget.
@@ -127,23 +162,24 @@ impl StepLimits {
         if self.users.is_empty() && self.connections.is_empty() || !command.may_be_throttled() {
             return None;
         }
-        let connection = self.connections.get(&sender.connection);
+        let connection = self.connection(sender.connection, now);
         // The first full budget of a user's cooldown is free, so a single mistake has no effect.
         let cooldown_until = self.users.get(&(sender.user, database_of(command))).copied().unwrap_or(0);
         let user_reduced_until = cooldown_until.saturating_sub(self.cooldown(self.full(), self.servers));
-        if user_reduced_until <= now && connection.is_none_or(|connection| !connection.is_at_fault) {
+        if user_reduced_until <= now && !connection.is_at_fault {
             return None;
         }
-        let cooldowns = connection.and_then(|connection| connection.cooldowns).unwrap_or_default();
-        match cooldowns.minimal_until {
-            Some(until) if now < until => Some(self.minimal(command)),
+        let reduced_until = match connection.cooldown {
+            Cooldown::Shared => user_reduced_until,
+            Cooldown::Own { reduced_until } => reduced_until,
+        };
+        match connection.standing {
+            Standing::Demoted { minimal_until } if now < minimal_until => Some(self.minimal(command)),
             // Only a full attempt can show that the kind is at fault.
-            None if let Some(kind) = self.exhausted(sender, command, now) => {
+            Standing::New if let Some(kind) = self.exhausted(sender, command, now) => {
                 kind.is_at_fault.then(|| self.minimal(command))
             }
-            _ => {
-                (now < cooldowns.reduced_until.unwrap_or(user_reduced_until)).then_some(self.reduced() as u32)
-            }
+            _ => (now < reduced_until).then_some(self.reduced() as u32),
         }
     }
 
@@ -152,42 +188,69 @@ impl StepLimits {
         if self.limits.level == FeatureLevel::FIRST {
             return now;
         }
-        let earlier = self.connections.get(&write.connection).copied();
-        let cooldowns = earlier.and_then(|earlier| earlier.cooldowns);
-        let was_at_fault = earlier.is_some_and(|earlier| earlier.is_at_fault);
-        if steps > self.reduced() {
-            self.kinds.entry(write.kind).or_default().is_at_fault = true;
-            if !was_at_fault || cooldowns.is_none_or(|cooldowns| cooldowns.reduced_until.is_none()) {
-                self.charge_user(write, steps, now);
+        let is_throttled = cause == WasteCause::Throttled;
+        let mut connection = self.connection(write.connection, now);
+        match self.attempt(steps) {
+            Attempt::Full => {
+                self.kinds.entry(write.kind).or_default().is_at_fault = true;
+                if !connection.is_at_fault || connection.cooldown == Cooldown::Shared {
+                    self.charge_user(write, steps, now);
+                }
             }
+            Attempt::Reduced if connection.standing == Standing::New => self.charge_kind(write, steps, now),
+            Attempt::Reduced | Attempt::Minimal => {}
         }
-        if steps == self.reduced() && cooldowns.is_none_or(|cooldowns| cooldowns.minimal_until.is_none()) {
-            let added = self.kind_cooldown(steps);
-            let kind = self.kinds.entry(write.kind).or_default();
-            kind.cooldown_until = now.max(kind.cooldown_until) + added;
+        match connection.history {
+            History::Clean => connection.history = History::FailedOnce,
+            History::FailedOnce => {
+                connection.history = History::Failing;
+                self.failing += 1;
+                self.start_cooldown(&mut connection, steps, is_throttled, now);
+            }
+            History::Failing => self.start_cooldown(&mut connection, steps, is_throttled, now),
         }
-        self.failing += u64::from(earlier.is_some() && cooldowns.is_none());
-        let cooldowns =
-            earlier.is_some().then(|| self.extend(cooldowns.unwrap_or_default(), steps, cause, now));
-        // The delay counts from the previous error, so it slows only a tight loop.
-        let paced =
-            earlier.map_or(now, |earlier| earlier.failed_at) + self.cooldown(steps, self.known_senders());
-        let failed_at = match cause {
-            WasteCause::Throttled => paced.min(write.arrived_at + self.longest_delay(write)).max(now),
-            WasteCause::Failed(_) => now,
-        };
-        if earlier.is_none()
-            && self.connections.len() == CONNECTIONS_MAX
+        if is_throttled {
+            // The delay counts from the previous error, so it slows only a tight loop.
+            let paced = connection.failed_at + self.cooldown(steps, self.known_senders());
+            connection.failed_at = paced.min(write.arrived_at + self.longest_delay(write)).max(now);
+        } else {
+            connection.failed_at = now;
+            connection.is_at_fault = true;
+        }
+        self.remember(write.connection, connection);
+        connection.failed_at
+    }
+
+    /// Returns a connection's record, which is clean if it has had no recent failure.
+    fn connection(&self, id: u32, now: u64) -> Connection {
+        self.connections.get(&id).copied().unwrap_or(Connection {
+            history: History::Clean,
+            standing: Standing::New,
+            cooldown: Cooldown::Shared,
+            is_at_fault: false,
+            failed_at: now,
+        })
+    }
+
+    fn remember(&mut self, id: u32, connection: Connection) {
+        if self.connections.len() == CONNECTIONS_MAX
+            && !self.connections.contains_key(&id)
             && let Some((&oldest, _)) = self.connections.iter().min_by_key(|(_, other)| other.failed_at)
         {
             self.connections.remove(&oldest);
         }
-        let is_at_fault = was_at_fault || cause != WasteCause::Throttled;
-        self.connections.insert(write.connection, Connection { is_at_fault, failed_at, cooldowns });
-        failed_at
+        self.connections.insert(id, connection);
     }
 
-    /// Returns the failures of a write's kind, if new connections have used up its reduced attempts.
+    fn attempt(&self, steps: u64) -> Attempt {
+        match steps.cmp(&self.reduced()) {
+            Ordering::Greater => Attempt::Full,
+            Ordering::Equal => Attempt::Reduced,
+            Ordering::Less => Attempt::Minimal,
+        }
+    }
+
+    /// Returns a kind's failures, if new connections have used up its reduced attempts.
     fn exhausted(&self, sender: Sender, command: &Command, now: u64) -> Option<&KindFailures> {
         let limit = now + self.kind_cooldown(NEW_CONNECTION_STEPS.max(self.full()));
         self.kinds.get(&Kind::of(sender, command)).filter(|kind| kind.cooldown_until > limit)
@@ -204,24 +267,33 @@ impl StepLimits {
     }
 
     fn charge_user(&mut self, write: Origin, steps: u64, now: u64) {
-        let [added, full] = [steps, self.full()].map(|steps| self.cooldown(steps, self.servers));
+        let added = self.cooldown(steps, self.servers);
+        let full = self.cooldown(self.full(), self.servers);
         let cooldown_until = self.users.entry((write.kind.user, write.kind.database)).or_default();
         *cooldown_until = (now.max(*cooldown_until) + added).min(now + 2 * full);
     }
 
+    fn charge_kind(&mut self, write: Origin, steps: u64, now: u64) {
+        let added = self.kind_cooldown(steps);
+        let kind = self.kinds.entry(write.kind).or_default();
+        kind.cooldown_until = now.max(kind.cooldown_until) + added;
+    }
+
     /// Takes away the limit under which a connection has failed. Failures under lower limits don't
     /// lengthen that cooldown, so retrying never postpones the next full attempt.
-    fn extend(&self, mut cooldowns: Cooldowns, steps: u64, cause: WasteCause, now: u64) -> Cooldowns {
-        let ticks = self.cooldown(steps, self.failing_senders());
-        if steps > self.reduced() {
-            cooldowns.reduced_until = Some(now + ticks);
-        } else if steps == self.reduced() || cause != WasteCause::Throttled {
-            cooldowns.minimal_until = Some(now + ticks);
+    fn start_cooldown(&self, connection: &mut Connection, steps: u64, is_throttled: bool, now: u64) {
+        let end_for = |steps| now + self.cooldown(steps, self.failing_senders());
+        match self.attempt(steps) {
+            Attempt::Full => connection.cooldown = Cooldown::Own { reduced_until: end_for(steps) },
+            Attempt::Reduced => {
+                connection.standing = Standing::Demoted { minimal_until: end_for(steps) };
+                if is_throttled && connection.cooldown == Cooldown::Shared {
+                    connection.cooldown = Cooldown::Own { reduced_until: end_for(self.full()) };
+                }
+            }
+            Attempt::Minimal if is_throttled => {}
+            Attempt::Minimal => connection.standing = Standing::Demoted { minimal_until: end_for(steps) },
         }
-        if cause == WasteCause::Throttled && steps == self.reduced() {
-            cooldowns.reduced_until.get_or_insert(now + self.cooldown(self.full(), self.failing_senders()));
-        }
-        cooldowns
     }
 
     /// Returns the length of the cooldown for these steps, for one of `senders` equal senders.
