@@ -41,7 +41,7 @@ mod sessions;
 mod timing;
 
 pub use driver::{Listener, Proxy, Settings, bind_port};
-pub use pipelines::{PipelineLimits, Pipelines, Seat, Sharing};
+pub use pipelines::{ClientHandle, PipelineLimits, Pipelines, Sharing};
 pub use relay::{Buffers, Drain, LinkEnd, Links, Relay};
 pub use router::{Counts, Router, Woken};
 pub use sessions::RelayId;

@@ -4,15 +4,15 @@
 //! Reads have no effect, so whenever anything unusual happens, a read is simply **handed back**,
 //! and its client's own relay sends it again.
 
+mod clients;
 mod pipeline;
-mod seats;
 
 use std::{mem, time::Duration};
 
-pub use self::seats::Seat;
+pub use self::clients::ClientHandle;
 use self::{
+    clients::{Admission, Clients, Outcome, Read, State},
     pipeline::Pipeline,
-    seats::{Outcome, Pass, Read, Seats, State},
 };
 use crate::{
     RelayId, Router,
@@ -26,11 +26,11 @@ use crate::{
 pub struct PipelineLimits {
     /// A pipeline opens once this many relays are waiting for reads at the same time. It closes
     /// after a `pause` in which it never carried a quarter as many.
-    pub crowd: usize,
+    pub readers_min: usize,
     /// How long a closed pipeline, or a client that didn't suit one, waits before it tries again.
     pub pause: Duration,
     /// How often a client reads through its own link, which keeps it current in `CLIENT LIST`.
-    pub proof_ttl: Duration,
+    pub own_read_interval: Duration,
     /// Maximum number of pipelines. Zero turns auto-pipelining off.
     pub pipelines_max: usize,
 }
@@ -47,7 +47,7 @@ pub struct PipelineLimits {
 pub struct Pipelines {
     limits: PipelineLimits,
     all: Vec<Pipeline>,
-    seats: Seats,
+    clients: Clients,
     next_id: RelayId,
     is_needed: bool,
 }
@@ -66,7 +66,7 @@ pub enum Sharing {
 impl Default for PipelineLimits {
     fn default() -> PipelineLimits {
         let second = Duration::from_secs(1);
-        PipelineLimits { crowd: 32, pause: second, proof_ttl: second, pipelines_max: 16 }
+        PipelineLimits { readers_min: 32, pause: second, own_read_interval: second, pipelines_max: 16 }
     }
 }
 
@@ -75,39 +75,42 @@ impl Pipelines {
     pub fn new(limits: PipelineLimits) -> Pipelines {
         // The links' ids are far above those of the clients.
         let next_id = RelayId(1 << 50);
-        Pipelines { limits, all: Vec::new(), seats: Seats::default(), next_id, is_needed: false }
+        Pipelines { limits, all: Vec::new(), clients: Clients::default(), next_id, is_needed: false }
     }
 
     /// Registers a new client.
-    pub fn add_client(&mut self) -> Seat {
-        self.seats.add()
+    pub fn add_client(&mut self) -> ClientHandle {
+        self.clients.add()
     }
 
-    /// Forgets a client and its shared read, if any. Another client may then get the same seat.
-    pub fn remove_client(&mut self, seat: Seat) {
-        self.seats.remove(seat);
+    /// Forgets a client and its shared read, if any. Another client may then get the same handle.
+    pub fn remove_client(&mut self, handle: ClientHandle) {
+        self.clients.remove(handle);
     }
 
-    /// Returns whether the client's next reads use a pipeline. Opens one if there is a crowd.
-    pub fn admit(&mut self, seat: Seat, relay: &Relay, now: Duration, router: &mut Router) -> bool {
+    /// Returns whether the client's next reads use a pipeline. Opens one if enough clients are
+    /// waiting for reads.
+    pub fn admit(&mut self, handle: ClientHandle, relay: &Relay, now: Duration, router: &mut Router) -> bool {
         let earlier =
-            self.seats.set(seat, if relay.awaits_lone_read() { State::OwnRead } else { State::Own });
+            self.clients.set(handle, if relay.awaits_lone_read() { State::OwnRead } else { State::Own });
         assert!(matches!(earlier, State::Own | State::OwnRead), "an admitted client's relay has advanced");
         let may_open =
-            self.seats.own_reads() >= self.limits.crowd && self.all.len() < self.limits.pipelines_max;
+            self.clients.own_reads() >= self.limits.readers_min && self.all.len() < self.limits.pipelines_max;
         if !may_open && self.all.is_empty() {
             return false;
         }
-        let until = relay.sharing_verified_at().map_or(Duration::ZERO, |at| at + self.limits.proof_ttl);
-        if until <= now || self.seats.is_paused(seat, now) {
+        let until =
+            relay.sharing_verified_at().map_or(Duration::ZERO, |at| at + self.limits.own_read_interval);
+        if until <= now || self.clients.is_paused(handle, now) {
             return false;
         }
         let Some(route) = relay.shareable_route(now, router) else { return false };
         let identity = relay.context().identity();
         match self.all.iter().find(|pipeline| pipeline.suits(&identity, route)) {
             Some(pipeline) if pipeline.is_ready() => {
-                let pass = Pass { pipeline: pipeline.id(), until, read_at: relay.last_request_at() };
-                self.seats.set(seat, State::Idle(pass));
+                let admission =
+                    Admission { pipeline: pipeline.id(), until, read_at: relay.last_request_at() };
+                self.clients.set(handle, State::Idle(admission));
                 return true;
             }
             None if may_open => self.open(relay, route, &mut Env { now, router }),
@@ -118,46 +121,52 @@ impl Pipelines {
 
     /// Sends the read in an admitted client's input, or appends the reply to its output. Releases
     /// the client if it needs its own relay.
-    pub fn serve(&mut self, seat: Seat, relay: &mut Relay, now: Duration, router: &Router) -> Sharing {
+    pub fn serve(
+        &mut self,
+        handle: ClientHandle,
+        relay: &mut Relay,
+        now: Duration,
+        router: &Router,
+    ) -> Sharing {
         let buffers = relay.buffers();
-        match self.seats.state(seat) {
+        match self.clients.state(handle) {
             State::Own | State::OwnRead => return Sharing::Off,
             State::Idle(_) if buffers.from_client.is_empty() => return Sharing::Idle,
-            &State::Idle(pass) => {
-                if now < pass.until
+            &State::Idle(admission) => {
+                if now < admission.until
                     && let Some(pipeline) =
-                        self.all.iter_mut().find(|it| it.id() == pass.pipeline && it.is_ready())
+                        self.all.iter_mut().find(|it| it.id() == admission.pipeline && it.is_ready())
                     && let Some(words) = shareable_read(&buffers.from_client)
                 {
-                    let number = pipeline.send(seat, &words, now, router);
+                    let number = pipeline.send(handle, &words, now, router);
                     let request = mem::take(&mut buffers.from_client);
                     let read = Read { number, request, outcome: None };
-                    self.seats.set(seat, State::Shared(Pass { read_at: now, ..pass }, read));
+                    self.clients.set(handle, State::Shared(Admission { read_at: now, ..admission }, read));
                     self.is_needed = true;
                     return Sharing::Waiting;
                 }
             }
-            State::Shared(pass, read) => match (&read.outcome, buffers.from_client.is_empty()) {
+            State::Shared(admission, read) => match (&read.outcome, buffers.from_client.is_empty()) {
                 (None, true) => return Sharing::Waiting,
                 (Some(Outcome::Reply(reply)), true) if reply.len() < SHARED_BYTES_MAX => {
                     buffers.to_client.extend_from_slice(reply);
-                    let idle = State::Idle(*pass);
-                    self.seats.set(seat, idle);
+                    let idle = State::Idle(*admission);
+                    self.clients.set(handle, idle);
                     return Sharing::Idle;
                 }
-                _ => self.seats.pause(seat, now + self.limits.pause),
+                _ => self.clients.pause(handle, now + self.limits.pause),
             },
         }
-        self.release(seat, relay);
+        self.release(handle, relay);
         Sharing::Off
     }
 
     /// Puts the client's own relay in charge, and hands it any unanswered read.
-    pub fn release(&mut self, seat: Seat, relay: &mut Relay) {
-        let (pass, read) = match self.seats.set(seat, State::Own) {
+    pub fn release(&mut self, handle: ClientHandle, relay: &mut Relay) {
+        let (admission, read) = match self.clients.set(handle, State::Own) {
             State::Own | State::OwnRead => return,
-            State::Idle(pass) => (pass, None),
-            State::Shared(pass, read) => (pass, Some(read)),
+            State::Idle(admission) => (admission, None),
+            State::Shared(admission, read) => (admission, Some(read)),
         };
         let unanswered = match read {
             Some(Read { outcome: Some(Outcome::Reply(reply)), .. }) => {
@@ -167,14 +176,14 @@ impl Pipelines {
             Some(Read { request, .. }) => Some(request),
             None => None,
         };
-        relay.on_sharing_ended(pass.read_at, unanswered);
+        relay.on_sharing_ended(admission.read_at, unanswered);
     }
 
     /// Processes the servers' bytes and the time limits.
     pub fn advance(&mut self, now: Duration, router: &mut Router) {
         self.is_needed = false;
         for pipeline in &mut self.all {
-            pipeline.advance(&mut self.seats, &self.limits, &mut Env { now, router });
+            pipeline.advance(&mut self.clients, &self.limits, &mut Env { now, router });
         }
         self.all.retain(|pipeline| pipeline.closed_at().is_none_or(|at| now < at + self.limits.pause));
     }
@@ -190,8 +199,8 @@ impl Pipelines {
     }
 
     /// Takes the clients whose reads have ended.
-    pub fn take_woken(&mut self) -> impl Iterator<Item = Seat> {
-        self.seats.take_woken()
+    pub fn take_woken(&mut self) -> impl Iterator<Item = ClientHandle> {
+        self.clients.take_woken()
     }
 
     /// Iterates over the server connections. The driver must close any other.
@@ -202,7 +211,7 @@ impl Pipelines {
     /// Reports that link `id` was lost or couldn't be opened.
     pub fn on_link_lost(&mut self, id: u64, now: Duration) {
         if let Some(pipeline) = self.all.iter_mut().find(|pipeline| pipeline.has_link(id)) {
-            pipeline.close(&mut self.seats, now);
+            pipeline.close(&mut self.clients, now);
         }
     }
 

@@ -1,38 +1,38 @@
 //! Which client gets each reply of a shared pipeline, and when a read is handed back.
 
 use pontoon_connection::protocol::{Notice, ReportedState};
-use pontoon_proxy::{PipelineLimits, Pipelines, Seat, Sharing};
+use pontoon_proxy::{ClientHandle, PipelineLimits, Pipelines, Sharing};
 
 use crate::script::{NOTHING, Script};
 
 /// Clients 0 and 1 have logged in and read a key. The test plays the server on the shared link.
-struct Crowd {
+struct Readers {
     script: Script,
     pipelines: Pipelines,
-    seats: [Seat; 2],
+    handles: [ClientHandle; 2],
 }
 
-impl Crowd {
-    fn new() -> Crowd {
-        let mut pipelines = Pipelines::new(PipelineLimits { crowd: 0, ..PipelineLimits::default() });
-        let seats = [(); 2].map(|()| pipelines.add_client());
-        let mut crowd = Crowd { script: Script::new(), pipelines, seats };
+impl Readers {
+    fn new() -> Readers {
+        let mut pipelines = Pipelines::new(PipelineLimits { readers_min: 0, ..PipelineLimits::default() });
+        let handles = [(); 2].map(|()| pipelines.add_client());
+        let mut readers = Readers { script: Script::new(), pipelines, handles };
         for client in 0..2 {
-            crowd.log_in(client);
-            assert!(!crowd.admit(client), "the link isn't ready");
+            readers.log_in(client);
+            assert!(!readers.admit(client), "the link isn't ready");
         }
-        crowd
+        readers
     }
 
     /// Accepts the link with these replies, and lets both clients share a read.
-    fn reading(replies: &str) -> Crowd {
-        let mut crowd = Crowd::new();
-        crowd.reply(0, replies);
+    fn reading(replies: &str) -> Readers {
+        let mut readers = Readers::new();
+        readers.reply(0, replies);
         for client in 0..2 {
-            assert!(crowd.admit(client));
-            assert_eq!(crowd.serve(client, "GET k\r\n"), (Sharing::Waiting, "".into()));
+            assert!(readers.admit(client));
+            assert_eq!(readers.serve(client, "GET k\r\n"), (Sharing::Waiting, "".into()));
         }
-        crowd
+        readers
     }
 
     fn log_in(&mut self, client: u64) {
@@ -49,13 +49,13 @@ impl Crowd {
         self.script.send(client, "GET proof");
         self.script.reply(client, ":0");
         let (now, (relay, router)) = (self.script.now, self.script.parts(client));
-        self.pipelines.admit(self.seats[client as usize], relay, now, router)
+        self.pipelines.admit(self.handles[client as usize], relay, now, router)
     }
 
     fn serve(&mut self, client: u64, input: &str) -> (Sharing, String) {
         let (now, (relay, router)) = (self.script.now, self.script.parts(client));
         relay.buffers().from_client.extend(input.bytes());
-        let sharing = self.pipelines.serve(self.seats[client as usize], relay, now, router);
+        let sharing = self.pipelines.serve(self.handles[client as usize], relay, now, router);
         (sharing, String::from_utf8_lossy(&relay.buffers().to_client.split()).trim_end().into())
     }
 
@@ -79,53 +79,57 @@ const ACCEPTED: &str = "+OK 1;+OK;+OK;+OK";
 
 #[test]
 fn a_late_shared_read_is_handed_back_alone() {
-    let mut crowd = Crowd::reading(ACCEPTED);
-    crowd.reply(1, ":1");
-    assert_eq!(crowd.serve(1, ""), (Sharing::Idle, ":1".into()));
-    crowd.pass(800);
-    assert_eq!([crowd.serve(0, "").0, crowd.serve(1, "GET k\r\n").0], [Sharing::Waiting; 2]);
-    crowd.pass(100);
-    crowd.reply(-2, ":0");
-    crowd.reply(1, ":2");
-    assert_eq!(crowd.serve(1, ""), (Sharing::Idle, ":2".into()));
-    assert_eq!(crowd.serve(0, ""), (Sharing::Off, "".into()));
-    assert_eq!(crowd.script.send(0, ""), ["a < GET k"]);
-    assert_eq!(crowd.script.pass(950), ["0 -> b", "b < AUTH shop old"], "its stall counts from its arrival");
+    let mut readers = Readers::reading(ACCEPTED);
+    readers.reply(1, ":1");
+    assert_eq!(readers.serve(1, ""), (Sharing::Idle, ":1".into()));
+    readers.pass(800);
+    assert_eq!([readers.serve(0, "").0, readers.serve(1, "GET k\r\n").0], [Sharing::Waiting; 2]);
+    readers.pass(100);
+    readers.reply(-2, ":0");
+    readers.reply(1, ":2");
+    assert_eq!(readers.serve(1, ""), (Sharing::Idle, ":2".into()));
+    assert_eq!(readers.serve(0, ""), (Sharing::Off, "".into()));
+    assert_eq!(readers.script.send(0, ""), ["a < GET k"]);
+    assert_eq!(
+        readers.script.pass(950),
+        ["0 -> b", "b < AUTH shop old"],
+        "its stall counts from its arrival"
+    );
 }
 
 #[test]
 fn a_new_client_never_gets_its_predecessors_reply() {
-    let mut crowd = Crowd::reading(ACCEPTED);
-    crowd.pipelines.remove_client(crowd.seats[0]);
-    assert_eq!(crowd.pipelines.add_client(), crowd.seats[0]);
-    assert!(crowd.admit(0));
-    crowd.serve(0, "GET other\r\n");
-    crowd.reply(0, ":0;:1");
-    assert_eq!(crowd.serve(0, ""), (Sharing::Waiting, "".into()));
-    crowd.reply(0, ":2");
-    assert_eq!(crowd.serve(0, ""), (Sharing::Idle, ":2".into()));
+    let mut readers = Readers::reading(ACCEPTED);
+    readers.pipelines.remove_client(readers.handles[0]);
+    assert_eq!(readers.pipelines.add_client(), readers.handles[0]);
+    assert!(readers.admit(0));
+    readers.serve(0, "GET other\r\n");
+    readers.reply(0, ":0;:1");
+    assert_eq!(readers.serve(0, ""), (Sharing::Waiting, "".into()));
+    readers.reply(0, ":2");
+    assert_eq!(readers.serve(0, ""), (Sharing::Idle, ":2".into()));
 }
 
 #[test]
 fn a_server_of_the_first_release_answers_in_order() {
-    let mut crowd = Crowd::reading("+OK;+OK;+OK");
-    let sent = crowd.pipelines.links().next().unwrap().to_server.split();
+    let mut readers = Readers::reading("+OK;+OK;+OK");
+    let sent = readers.pipelines.links().next().unwrap().to_server.split();
     assert!(!String::from_utf8_lossy(&sent).contains("UNORDERED"));
-    crowd.reply(0, ":0");
-    assert_eq!(crowd.serve(0, ""), (Sharing::Idle, ":0".into()));
-    crowd.pass(150);
-    assert_eq!(crowd.serve(1, ""), (Sharing::Off, "".into()));
-    assert_eq!(crowd.pipelines.links().count(), 0);
+    readers.reply(0, ":0");
+    assert_eq!(readers.serve(0, ""), (Sharing::Idle, ":0".into()));
+    readers.pass(150);
+    assert_eq!(readers.serve(1, ""), (Sharing::Off, "".into()));
+    assert_eq!(readers.pipelines.links().count(), 0);
 }
 
 #[test]
 fn a_refused_password_is_not_tried_until_it_works_again() {
-    let mut crowd = Crowd::new();
-    crowd.reply(0, "+OK 1;-WRONGPASS");
-    crowd.pass(2_000);
-    crowd.admit(0);
-    assert_eq!(crowd.pipelines.links().count(), 0);
-    crowd.log_in(2);
-    crowd.admit(0);
-    assert_eq!(crowd.pipelines.links().count(), 1);
+    let mut readers = Readers::new();
+    readers.reply(0, "+OK 1;-WRONGPASS");
+    readers.pass(2_000);
+    readers.admit(0);
+    assert_eq!(readers.pipelines.links().count(), 0);
+    readers.log_in(2);
+    readers.admit(0);
+    assert_eq!(readers.pipelines.links().count(), 1);
 }

@@ -18,7 +18,7 @@ fn with_readers(home: usize, trip_us: u64) -> World {
         Setup { sync_us: (20, 200), scheduling_us_max: 100, steady_proxy_links: true, ..Setup::new(1, 3) };
     let mut world = World::new(setup, Trace::Off);
     let options = ClerkOptions::new((0..3).map(|server| world.address_of(server)));
-    let pipelines = PipelineLimits { crowd: 2, ..PipelineLimits::default() };
+    let pipelines = PipelineLimits { readers_min: 2, ..PipelineLimits::default() };
     world.add_proxy_with(Settings { pipelines, ..Settings::new(options) });
     world.spread_over_zones(home, trip_us / 2);
     world.run_for(3 * SECOND).unwrap();

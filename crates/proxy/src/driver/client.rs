@@ -27,7 +27,7 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use super::{Proxy, handshake::Incoming, links::LinkStreams, pipelines::Seated};
+use super::{Proxy, handshake::Incoming, links::LinkStreams, pipelines::PipelineClient};
 use crate::{Buffers, Drain, Relay, RelayId, relay::REQUEST_BYTES_MAX};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
@@ -123,7 +123,7 @@ async fn relay_bytes(
     let mut timer = pin!(sleep_until(proxy.start));
     let mut timer_at = None;
     let mut needs_flush = false;
-    let seated = Seated::new(proxy).await;
+    let pipeline_client = PipelineClient::new(proxy).await;
     let mut progress = 0;
     loop {
         pontoon_os::prefetch(relay);
@@ -180,12 +180,12 @@ async fn relay_bytes(
         share.pace(relay, progress);
         let takes_requests = relay.takes_requests();
         let takes_replies = relay.takes_replies();
-        if proxy.drains_from.get().is_none() && seated.admit(relay, now) {
+        if proxy.drains_from.get().is_none() && pipeline_client.admit(relay, now) {
             if !(is_gone || needs_flush) && streams.are_quiet(&waker) {
-                needs_flush = seated.serve(reader, writer, relay, &interrupt).await;
+                needs_flush = pipeline_client.serve(reader, writer, relay, &interrupt).await;
                 continue;
             }
-            seated.release(relay);
+            pipeline_client.release(relay);
         }
         let is_refusing = relay.is_refusing();
         let (Buffers { from_client, to_client }, mut links) = relay.ends();

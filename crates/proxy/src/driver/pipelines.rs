@@ -19,14 +19,14 @@ use super::{
     client::{read, write},
     links::LinkStreams,
 };
-use crate::{PipelineLimits, Pipelines, Relay, Seat, Sharing};
+use crate::{ClientHandle, PipelineLimits, Pipelines, Relay, Sharing};
 
 /// The state machine, and the tasks that wait for it.
 pub(super) struct Shared {
     machine: RefCell<Pipelines>,
     /// Wakes the links' task.
     waker: Cell<Option<Waker>>,
-    /// The clients' tasks, by seat.
+    /// The clients' tasks, by handle.
     tasks: RefCell<Vec<Task>>,
 }
 
@@ -36,10 +36,10 @@ struct Task {
     is_woken: bool,
 }
 
-/// A client's seat. Dropping it frees the seat.
-pub(super) struct Seated<'a> {
+/// A client's handle. Dropping it frees the handle.
+pub(super) struct PipelineClient<'a> {
     proxy: &'a Proxy,
-    seat: Seat,
+    handle: ClientHandle,
 }
 
 impl Shared {
@@ -84,8 +84,8 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
                 break;
             }
         }
-        for seat in machine.take_woken() {
-            let task = &mut tasks.borrow_mut()[seat.index()];
+        for handle in machine.take_woken() {
+            let task = &mut tasks.borrow_mut()[handle.index()];
             task.is_woken = true;
             if let Some(waker) = &task.waker {
                 waker.wake_by_ref();
@@ -102,29 +102,29 @@ pub(super) async fn run(proxy: Rc<Proxy>) {
     .await
 }
 
-impl<'a> Seated<'a> {
-    /// Gives the current task a seat.
-    pub(super) async fn new(proxy: &'a Proxy) -> Seated<'a> {
+impl<'a> PipelineClient<'a> {
+    /// Gives the current task a handle.
+    pub(super) async fn new(proxy: &'a Proxy) -> PipelineClient<'a> {
         let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-        let seat = proxy.pipelines.with(Pipelines::add_client);
+        let handle = proxy.pipelines.with(Pipelines::add_client);
         let mut tasks = proxy.pipelines.tasks.borrow_mut();
-        if tasks.len() <= seat.index() {
-            tasks.resize_with(seat.index() + 1, Task::default);
+        if tasks.len() <= handle.index() {
+            tasks.resize_with(handle.index() + 1, Task::default);
         }
-        tasks[seat.index()].waker = Some(waker);
-        Seated { proxy, seat }
+        tasks[handle.index()].waker = Some(waker);
+        PipelineClient { proxy, handle }
     }
 
     /// See [`Pipelines::admit`].
     pub(super) fn admit(&self, relay: &Relay, now: Duration) -> bool {
         self.proxy
             .pipelines
-            .with(|machine| machine.admit(self.seat, relay, now, &mut self.proxy.router.borrow_mut()))
+            .with(|machine| machine.admit(self.handle, relay, now, &mut self.proxy.router.borrow_mut()))
     }
 
     /// See [`Pipelines::release`].
     pub(super) fn release(&self, relay: &mut Relay) {
-        self.proxy.pipelines.with(|machine| machine.release(self.seat, relay));
+        self.proxy.pipelines.with(|machine| machine.release(self.handle, relay));
     }
 
     /// Serves an admitted client until it needs its own relay. Returns whether `writer` needs a
@@ -151,8 +151,8 @@ impl<'a> Seated<'a> {
                     break;
                 },
             }
-            sharing =
-                pipelines.with(|machine| machine.serve(self.seat, relay, start.elapsed(), &router.borrow()));
+            sharing = pipelines
+                .with(|machine| machine.serve(self.handle, relay, start.elapsed(), &router.borrow()));
             if !relay.buffers().to_client.is_empty() {
                 // An error recurs when the relay's output is written.
                 drop(if_ready(write(writer, &mut relay.buffers().to_client, &mut needs_flush)).await);
@@ -164,15 +164,15 @@ impl<'a> Seated<'a> {
 
     fn woken(&self) -> impl Future<Output = ()> {
         poll_fn(|_| {
-            let task = &mut self.proxy.pipelines.tasks.borrow_mut()[self.seat.index()];
+            let task = &mut self.proxy.pipelines.tasks.borrow_mut()[self.handle.index()];
             if std::mem::take(&mut task.is_woken) { Poll::Ready(()) } else { Poll::Pending }
         })
     }
 }
 
-impl Drop for Seated<'_> {
+impl Drop for PipelineClient<'_> {
     fn drop(&mut self) {
-        self.proxy.pipelines.with(|machine| machine.remove_client(self.seat));
-        self.proxy.pipelines.tasks.borrow_mut()[self.seat.index()] = Task::default();
+        self.proxy.pipelines.with(|machine| machine.remove_client(self.handle));
+        self.proxy.pipelines.tasks.borrow_mut()[self.handle.index()] = Task::default();
     }
 }

@@ -8,7 +8,7 @@ use pontoon_resp::cluster::ShardId;
 
 use super::{
     PipelineLimits,
-    seats::{Outcome, Seat, Seats},
+    clients::{ClientHandle, Clients, Outcome},
 };
 use crate::{
     RelayId, Router, local_reads,
@@ -36,7 +36,7 @@ pub(super) struct Pipeline {
     expected: u64,
     /// The highest number that the server has answered.
     newest_answered: u64,
-    crowded_at: Duration,
+    busy_at: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -55,7 +55,7 @@ enum Phase {
 
 #[derive(Debug)]
 struct InFlight {
-    seat: Seat,
+    handle: ClientHandle,
     sent_at: Duration,
     /// The proxy's position when the read was sent, if the read is linearizable.
     confirms: Option<local_reads::Position>,
@@ -81,7 +81,7 @@ impl Pipeline {
             reads: VecDeque::new(),
             expected: 0,
             newest_answered: 0,
-            crowded_at: env.now,
+            busy_at: env.now,
         }
     }
 
@@ -110,54 +110,60 @@ impl Pipeline {
     }
 
     /// Sends a read, and returns its number.
-    pub(super) fn send(&mut self, seat: Seat, words: &[Bytes], now: Duration, router: &Router) -> u64 {
+    pub(super) fn send(
+        &mut self,
+        handle: ClientHandle,
+        words: &[Bytes],
+        now: Duration,
+        router: &Router,
+    ) -> u64 {
         let local_reads = &router.shard(ShardId::default()).local_reads;
         let is_local = local_reads.is_enabled(self.context.database())
             && self.link.member().is_some_and(|server| local_reads.allows(server));
         self.link.send(Envelope { is_local, ..Envelope::default() }, words);
         let number = self.first + self.reads.len() as u64;
         let confirms = (!is_local).then(|| local_reads.position());
-        self.reads.push_back(Some(InFlight { seat, sent_at: now, confirms }));
+        self.reads.push_back(Some(InFlight { handle, sent_at: now, confirms }));
         number
     }
 
-    pub(super) fn advance(&mut self, seats: &mut Seats, limits: &PipelineLimits, env: &mut Env) {
-        if self.reads.len() >= limits.crowd.div_ceil(4) {
-            self.crowded_at = env.now;
+    pub(super) fn advance(&mut self, clients: &mut Clients, limits: &PipelineLimits, env: &mut Env) {
+        if self.reads.len() >= limits.readers_min.div_ceil(4) {
+            self.busy_at = env.now;
         }
         while let Some(received) = self.link.receive(env) {
-            self.on_frame(received, seats, env);
+            self.on_frame(received, clients, env);
         }
-        self.hand_back_late_reads(seats, env.now);
+        self.hand_back_late_reads(clients, env.now);
         if self.link.must_close(&self.context, env)
             || !allows_sharing(self.route, env.now, env.router)
-            || self.crowded_at + limits.pause <= env.now
+            || self.busy_at + limits.pause <= env.now
             // Only version 0.1.0 sends a reply of this size.
             || self.link.input_bytes() > 2 * UNORDERED_REPLY_BYTES_MAX
         {
-            self.close(seats, env.now);
+            self.close(clients, env.now);
         }
     }
 
     /// Drops the link, and hands back all reads.
-    pub(super) fn close(&mut self, seats: &mut Seats, now: Duration) {
+    pub(super) fn close(&mut self, clients: &mut Clients, now: Duration) {
         self.link.close(now);
         self.phase = Phase::Closed { since: self.closed_at().unwrap_or(now) };
         while !self.reads.is_empty() {
-            self.finish(self.first, Outcome::HandedBack, seats);
+            self.finish(self.first, Outcome::HandedBack, clients);
         }
     }
 
-    fn on_frame(&mut self, received: Received, seats: &mut Seats, env: &mut Env) {
+    fn on_frame(&mut self, received: Received, clients: &mut Clients, env: &mut Env) {
         match received {
             Received::Accepted => {}
             Received::Restored => self.on_restored(env),
             // An error may concern only the shared link, so no client gets one from here.
-            Received::Reply(frame) if is_error(&frame) => self.on_answer(Outcome::HandedBack, seats, env),
+            Received::Reply(frame) if is_error(&frame) => self.on_answer(Outcome::HandedBack, clients, env),
             Received::Notice(Notice::Refused(..) | Notice::Unknown(_)) if self.is_ready() => {
-                self.on_answer(Outcome::HandedBack, seats, env);
+                self.on_answer(Outcome::HandedBack, clients, env);
             }
-            Received::Reply(frame) if frame[0] != b'>' => self.on_answer(Outcome::Reply(frame), seats, env),
+            Received::Reply(frame) if frame[0] != b'>' => self.on_answer(Outcome::Reply(frame), clients, env),
             Received::Notice(Notice::Seek(offset)) => {
                 self.expected = self.expected.wrapping_add_signed(offset)
             }
@@ -165,9 +171,9 @@ impl Pipeline {
                 if let Some(login) = self.context.login_digest() {
                     env.router.logins.remove(login);
                 }
-                self.close(seats, env.now);
+                self.close(clients, env.now);
             }
-            Received::Reply(_) | Received::Notice(_) | Received::Broken => self.close(seats, env.now),
+            Received::Reply(_) | Received::Notice(_) | Received::Broken => self.close(clients, env.now),
         }
     }
 
@@ -183,15 +189,15 @@ impl Pipeline {
         self.phase = Phase::Open { timeout };
     }
 
-    fn on_answer(&mut self, outcome: Outcome, seats: &mut Seats, env: &mut Env) {
+    fn on_answer(&mut self, outcome: Outcome, clients: &mut Clients, env: &mut Env) {
         let number = self.expected;
         if number >= self.first + self.reads.len() as u64 {
-            return self.close(seats, env.now);
+            return self.close(clients, env.now);
         }
         self.expected += 1;
         self.newest_answered = self.newest_answered.max(number);
         let is_reply = matches!(outcome, Outcome::Reply(_));
-        let Some(read) = self.finish(number, outcome, seats) else { return };
+        let Some(read) = self.finish(number, outcome, clients) else { return };
         if is_reply {
             env.router.counts.pipelined_reads += 1;
             self.link.on_request_ended();
@@ -202,23 +208,23 @@ impl Pipeline {
     }
 
     /// If no other read has overtaken a late one, the whole link is late, and is closed.
-    fn hand_back_late_reads(&mut self, seats: &mut Seats, now: Duration) {
+    fn hand_back_late_reads(&mut self, clients: &mut Clients, now: Duration) {
         while let Phase::Open { timeout } = self.phase
             && let Some(Some(oldest)) = self.reads.front()
             && oldest.sent_at + timeout <= now
         {
             if self.first < self.newest_answered {
-                self.finish(self.first, Outcome::HandedBack, seats);
+                self.finish(self.first, Outcome::HandedBack, clients);
             } else {
-                self.close(seats, now);
+                self.close(clients, now);
             }
         }
     }
 
     /// Ends a read. Returns `None` if it has already ended.
-    fn finish(&mut self, number: u64, outcome: Outcome, seats: &mut Seats) -> Option<InFlight> {
+    fn finish(&mut self, number: u64, outcome: Outcome, clients: &mut Clients) -> Option<InFlight> {
         let read = self.reads[number.checked_sub(self.first)? as usize].take()?;
-        seats.finish(read.seat, self.id(), number, outcome);
+        clients.finish(read.handle, self.id(), number, outcome);
         while let Some(None) = self.reads.front() {
             self.reads.pop_front();
             self.first += 1;

@@ -393,14 +393,14 @@ impl World {
             wakes_at,
             now_us,
         );
-        let seat = *socket.seat.get_or_insert_with(|| pipelines.add_client());
+        let handle = *socket.handle.get_or_insert_with(|| pipelines.add_client());
         if is_done {
             relay.end(now, router);
-            pipelines.remove_client(seat);
+            pipelines.remove_client(handle);
             relays.remove(&application);
             sockets.remove(&application);
         } else if *phase == Phase::Serving {
-            pipelines.admit(seat, relay, now, router);
+            pipelines.admit(handle, relay, now, router);
         }
         self.follow_links(|owner| matches!(owner, Owner::Relay(own, _) if *own == application), links);
         self.counts.add("retries of the proxy", retried);

@@ -11,10 +11,11 @@ use crate::trace::trace;
 impl World {
     /// Draws thresholds that the few clients of a run can reach.
     pub fn draw_pipeline_limits(&mut self) -> PipelineLimits {
-        let [pause, proof_ttl] =
+        let [pause, own_read_interval] =
             [(); 2].map(|()| Duration::from_millis(*self.rng.pick(&[30, 200, 1_000, 5_000])));
-        let (crowd, pipelines_max) = (*self.rng.pick(&[0, 0, 0, 1, 2]), *self.rng.pick(&[1, 4, 16, 16]));
-        let limits = PipelineLimits { crowd, pause, proof_ttl, pipelines_max };
+        let (readers_min, pipelines_max) =
+            (*self.rng.pick(&[0, 0, 0, 1, 2]), *self.rng.pick(&[1, 4, 16, 16]));
+        let limits = PipelineLimits { readers_min, pause, own_read_interval, pipelines_max };
         trace!(self, "the proxy has {limits:?}");
         limits
     }
@@ -34,13 +35,13 @@ impl World {
             return false;
         };
         let has_ended = socket.read(relay, now);
-        let Some(seat) = socket.seat else { return false };
+        let Some(handle) = socket.handle else { return false };
         if has_ended
             || socket.is_ready(relay)
             || !matches!(phase, Phase::Serving | Phase::Draining(_))
-            || pipelines.serve(seat, relay, now, router) != Sharing::Waiting
+            || pipelines.serve(handle, relay, now, router) != Sharing::Waiting
         {
-            pipelines.release(seat, relay);
+            pipelines.release(handle, relay);
             return false;
         }
         trace!(self, "a{application} waits for a shared read");
@@ -51,9 +52,9 @@ impl World {
     pub(super) fn stop_sharing(&mut self, application: usize) {
         let Proxy { relays, sockets, pipelines, .. } = self.proxy();
         if let Some((relay, _)) = relays.get_mut(&application)
-            && let Some(seat) = sockets.get(&application).and_then(|socket| socket.seat)
+            && let Some(handle) = sockets.get(&application).and_then(|socket| socket.handle)
         {
-            pipelines.release(seat, relay);
+            pipelines.release(handle, relay);
         }
     }
 
@@ -75,7 +76,7 @@ impl World {
         let Proxy { pipelines, router, sockets, .. } = self.proxy();
         pipelines.advance(now, router);
         let client_at =
-            |seat| sockets.iter().find(|(_, socket)| socket.seat == Some(seat)).map(|(id, _)| *id);
+            |handle| sockets.iter().find(|(_, socket)| socket.handle == Some(handle)).map(|(id, _)| *id);
         let woken: Vec<usize> = pipelines.take_woken().filter_map(client_at).collect();
         let take =
             |end: LinkEnd| (Owner::Pipeline(end.id), end.server.address.clone(), end.to_server.split());

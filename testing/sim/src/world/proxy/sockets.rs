@@ -3,7 +3,7 @@
 use std::{mem, time::Duration};
 
 use bytes::{Buf, BytesMut};
-use pontoon_proxy::{Relay, Router, Seat};
+use pontoon_proxy::{ClientHandle, Relay, Router};
 use pontoon_resp::encode_request;
 
 use crate::{command::words, world::connections::PASSWORD};
@@ -22,7 +22,7 @@ pub(super) struct Socket {
     /// Whether the proxy has no memory for this client's replies.
     pub(super) is_paused: bool,
     /// Set once the relay has advanced.
-    pub(super) seat: Option<Seat>,
+    pub(super) handle: Option<ClientHandle>,
     /// Number of bytes at the start of the relay's output that stand for earlier replies.
     filler_bytes: usize,
     /// Whether the first reply is for the client's library, which has sent `AUTH`.

@@ -10,15 +10,15 @@ use crate::RelayId;
 
 /// Identifies a client of [`Pipelines`](super::Pipelines).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seat(usize);
+pub struct ClientHandle(usize);
 
 /// Invariant: `own_reads` counts the clients in [`State::OwnRead`].
 #[derive(Debug, Default)]
-pub(super) struct Seats {
+pub(super) struct Clients {
     clients: Vec<Client>,
-    free: Vec<Seat>,
+    free: Vec<ClientHandle>,
     own_reads: usize,
-    woken: Vec<Seat>,
+    woken: Vec<ClientHandle>,
 }
 
 #[derive(Debug, Default)]
@@ -34,13 +34,13 @@ pub(super) enum State {
     Own,
     /// The client's own relay is waiting for a read that a pipeline might have carried.
     OwnRead,
-    Idle(Pass),
-    Shared(Pass, Read),
+    Idle(Admission),
+    Shared(Admission, Read),
 }
 
 /// A client's admission to a pipeline.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Pass {
+pub(super) struct Admission {
     pub(super) pipeline: RelayId,
     pub(super) until: Duration,
     /// The time of the client's latest request.
@@ -61,36 +61,36 @@ pub(super) enum Outcome {
     HandedBack,
 }
 
-impl Seat {
+impl ClientHandle {
     /// A number below the peak number of clients, for tables that the driver keeps.
     pub fn index(self) -> usize {
         self.0
     }
 }
 
-impl Seats {
-    pub(super) fn add(&mut self) -> Seat {
-        if let Some(seat) = self.free.pop() {
-            return seat;
+impl Clients {
+    pub(super) fn add(&mut self) -> ClientHandle {
+        if let Some(handle) = self.free.pop() {
+            return handle;
         }
         self.clients.push(Client::default());
-        Seat(self.clients.len() - 1)
+        ClientHandle(self.clients.len() - 1)
     }
 
-    pub(super) fn remove(&mut self, seat: Seat) {
-        self.set(seat, State::Own);
-        self.pause(seat, Duration::ZERO);
-        self.free.push(seat);
+    pub(super) fn remove(&mut self, handle: ClientHandle) {
+        self.set(handle, State::Own);
+        self.pause(handle, Duration::ZERO);
+        self.free.push(handle);
     }
 
-    pub(super) fn state(&self, seat: Seat) -> &State {
-        &self.clients[seat.0].state
+    pub(super) fn state(&self, handle: ClientHandle) -> &State {
+        &self.clients[handle.0].state
     }
 
     /// Returns the previous state.
-    pub(super) fn set(&mut self, seat: Seat, state: State) -> State {
+    pub(super) fn set(&mut self, handle: ClientHandle, state: State) -> State {
         self.own_reads += usize::from(matches!(state, State::OwnRead));
-        let earlier = mem::replace(&mut self.clients[seat.0].state, state);
+        let earlier = mem::replace(&mut self.clients[handle.0].state, state);
         self.own_reads -= usize::from(matches!(earlier, State::OwnRead));
         earlier
     }
@@ -99,25 +99,25 @@ impl Seats {
         self.own_reads
     }
 
-    pub(super) fn pause(&mut self, seat: Seat, until: Duration) {
-        self.clients[seat.0].paused_until = until;
+    pub(super) fn pause(&mut self, handle: ClientHandle, until: Duration) {
+        self.clients[handle.0].paused_until = until;
     }
 
-    pub(super) fn is_paused(&self, seat: Seat, now: Duration) -> bool {
-        now < self.clients[seat.0].paused_until
+    pub(super) fn is_paused(&self, handle: ClientHandle, now: Duration) -> bool {
+        now < self.clients[handle.0].paused_until
     }
 
     /// Ends a pipeline's read, unless its client has moved on or has been replaced by another.
-    pub(super) fn finish(&mut self, seat: Seat, pipeline: RelayId, number: u64, outcome: Outcome) {
-        if let State::Shared(pass, read) = &mut self.clients[seat.0].state
-            && (pass.pipeline, read.number) == (pipeline, number)
+    pub(super) fn finish(&mut self, handle: ClientHandle, pipeline: RelayId, number: u64, outcome: Outcome) {
+        if let State::Shared(admission, read) = &mut self.clients[handle.0].state
+            && (admission.pipeline, read.number) == (pipeline, number)
         {
             read.outcome = Some(outcome);
-            self.woken.push(seat);
+            self.woken.push(handle);
         }
     }
 
-    pub(super) fn take_woken(&mut self) -> impl Iterator<Item = Seat> {
+    pub(super) fn take_woken(&mut self) -> impl Iterator<Item = ClientHandle> {
         self.woken.drain(..)
     }
 }
