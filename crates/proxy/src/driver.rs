@@ -284,12 +284,12 @@ impl Proxy {
 
     /// Logs when a persistent problem starts and when it ends.
     async fn log_problems(self: Rc<Proxy>) {
-        let mut failing = 0;
-        let mut alone = 0;
+        let mut problem_checks = 0;
+        let mut warning_checks = 0;
         loop {
             sleep(CHECK_INTERVAL).await;
             let router = self.router.borrow();
-            match lasting(&mut failing, router.problem(self.start.elapsed())) {
+            match debounce(&mut problem_checks, router.problem(self.start.elapsed())) {
                 Some(Some(error)) => {
                     warn!(
                         error,
@@ -299,7 +299,7 @@ impl Proxy {
                 Some(None) => info!("the cluster is available again"),
                 None => {}
             }
-            match lasting(&mut alone, router.failover_warning(self.start.elapsed())) {
+            match debounce(&mut warning_checks, router.failover_warning(self.start.elapsed())) {
                 Some(Some(warning)) => warn!("{warning}"),
                 Some(None) => info!("the proxy can fail over again"),
                 None => {}
@@ -340,7 +340,7 @@ impl Proxy {
 
 /// Debounces a problem by counting the consecutive `checks` that found it. Returns `Some` only on a
 /// transition: when the problem has just become persistent, or when a persistent problem has ended.
-fn lasting(checks: &mut u32, problem: Option<String>) -> Option<Option<String>> {
+fn debounce(checks: &mut u32, problem: Option<String>) -> Option<Option<String>> {
     let before = *checks;
     *checks = if problem.is_some() { CHECKS_MIN.min(before + 1) } else { 0 };
     ((before == CHECKS_MIN) != (*checks == CHECKS_MIN)).then_some(problem)

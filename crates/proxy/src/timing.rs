@@ -7,14 +7,14 @@ use crate::Settings;
 /// How often the router checks its timers.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
 
-/// Interval of heartbeats to a server in use, and to all servers while one in use is in doubt.
+/// Interval of heartbeats to a server in use, and to all servers while one in use is suspected.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Interval of all other heartbeats.
 pub(crate) const STANDBY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A server is in doubt if it has been silent for this long, or a heartbeat takes this long.
-pub(crate) const DOUBT_AFTER: Duration = Duration::from_millis(150);
+/// A server is suspected if it has been silent for this long, or a heartbeat takes this long.
+pub(crate) const SUSPECT_AFTER: Duration = Duration::from_millis(150);
 
 /// New connections are held after this long without a successful heartbeat. The proxy can't see
 /// that a client has disconnected while it has no room to read the rest of its pipeline.
@@ -65,7 +65,7 @@ pub(crate) const GRACE: Duration = Duration::from_millis(250);
 const _: () = assert!(ascend(&[
     TICK,
     HEARTBEAT_INTERVAL,
-    DOUBT_AFTER,
+    SUSPECT_AFTER,
     SHARD_STALLED_AFTER,
     HEARTBEAT_STALLED_AFTER,
     RECENT,

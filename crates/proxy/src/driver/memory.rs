@@ -68,13 +68,13 @@ enum Reader {
     /// The client has read everything, and only gets replies that it has asked for. It never waits,
     /// because a whole broadcast could be ahead of it.
     Requester,
-    /// The subscriber has read everything, and waits in the pool's line.
+    /// The subscriber has read everything, and waits in the pool's queue.
     Subscriber,
-    /// The client must read first. It stays out of the line, where a stall would be excused.
+    /// The client must read first. It stays out of the queue, where a stall would be tolerated.
     Behind,
 }
 
-/// A client's standing with the pool.
+/// A client's status in the pool.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reception {
     /// The client's replies are so small that the pool doesn't know of it.

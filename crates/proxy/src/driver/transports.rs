@@ -34,11 +34,11 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(10);
 /// Maximum length of a server's reply to `PROXY STREAMS`.
 const REPLY_BYTES_MAX: u64 = 1024;
 
-/// The transports that take new links. Each lives as long as its task.
+/// The transports that take new links. Each lives as long as its task runs.
 #[derive(Default)]
-pub(super) struct Transports(RefCell<Vec<Weak<Carrier>>>);
+pub(super) struct Transports(RefCell<Vec<Weak<TransportTask>>>);
 
-struct Carrier {
+struct TransportTask {
     server: Endpoint,
     streams: Streams,
     /// When the first link was opened since the server last sent anything.
@@ -52,25 +52,25 @@ impl Transports {
     /// earlier link is replaced, because the fault may be limited to that connection.
     pub(super) fn open(&self, link: u64, server: &Endpoint, options: &ClerkOptions, now: Duration) -> Stream {
         let mut all = self.0.borrow_mut();
-        all.retain(|carrier| carrier.upgrade().is_some_and(|carrier| !carrier.retire_if_silent(now)));
-        let found = all.iter().filter_map(Weak::upgrade).find(|carrier| carrier.server == *server);
-        let carrier = found.unwrap_or_else(|| {
-            let carrier = Rc::new(Carrier {
+        all.retain(|task| task.upgrade().is_some_and(|task| !task.retire_if_silent(now)));
+        let found = all.iter().filter_map(Weak::upgrade).find(|task| task.server == *server);
+        let task = found.unwrap_or_else(|| {
+            let task = Rc::new(TransportTask {
                 server: server.clone(),
                 streams: Streams::new(Side::Proxy),
                 awaited_since: Cell::new(None),
                 retired: Notify::new(),
             });
-            all.push(Rc::downgrade(&carrier));
-            spawn_local(carrier.clone().run(options.clone()));
-            carrier
+            all.push(Rc::downgrade(&task));
+            spawn_local(task.clone().run(options.clone()));
+            task
         });
-        carrier.awaited_since.update(|since| since.or(Some(now)));
-        carrier.streams.open(link)
+        task.awaited_since.update(|since| since.or(Some(now)));
+        task.streams.open(link)
     }
 }
 
-impl Carrier {
+impl TransportTask {
     fn retire_if_silent(&self, now: Duration) -> bool {
         let is_silent = self.awaited_since.get().is_some_and(|since| since + SUCCESSOR_TIMEOUT <= now);
         if is_silent {
@@ -79,7 +79,7 @@ impl Carrier {
         is_silent
     }
 
-    async fn run(self: Rc<Carrier>, options: ClerkOptions) {
+    async fn run(self: Rc<TransportTask>, options: ClerkOptions) {
         let mut transport = match timeout(OPEN_TIMEOUT, self.connect(&options)).await {
             Ok(Ok(transport)) => transport,
             Ok(Err(error)) => return self.streams.lock().fail(&error.to_string()),

@@ -14,7 +14,7 @@ use crate::{
     RelayId, Router, local_reads,
     relay::{Context, Env, Identity, Link, LinkEnd, Received, allows_sharing, is_error},
     router::RouteId,
-    timing::DOUBT_AFTER,
+    timing::SUSPECT_AFTER,
 };
 
 /// Carries the reads of the clients that have the same identity and route. It never reconnects.
@@ -184,7 +184,7 @@ impl Pipeline {
         match self.link.member() {
             Some(_) => self.link.restore(&[PROXY.into(), "UNORDERED".into()]),
             // Version 0.1.0 answers in order, so a slow read holds up the rest.
-            None => timeout = timeout.min(env.now - since + DOUBT_AFTER),
+            None => timeout = timeout.min(env.now - since + SUSPECT_AFTER),
         }
         self.phase = Phase::Open { timeout };
     }

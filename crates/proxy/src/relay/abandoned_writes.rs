@@ -257,7 +257,7 @@ fn progress_at(lanes: &Lanes, client: &Client, env: &Env) -> Duration {
             .queue()
             .awaited()
             .is_some_and(|first| !is_write(first) || first.kind.blocks() || first.delays_writes())
-            && route.is_some_and(|route| !route.is_in_doubt());
+            && route.is_some_and(|route| !route.is_suspected());
         if is_own_delay { env.now } else { lane.progress_at() }
     };
     match lanes.are_readable(client) {

@@ -8,7 +8,7 @@ use prometheus_client::{
     registry::Registry,
 };
 
-use super::{Router, Shard, shard::Trouble};
+use super::{Router, Shard, shard::FailoverReason};
 
 /// The names and values of a sample's labels.
 type Labels = Vec<(&'static str, String)>;
@@ -43,7 +43,7 @@ pub struct Counts {
 impl Default for Counts {
     fn default() -> Counts {
         Counts {
-            failovers: Trouble::ALL.map(|trouble| (trouble.name(), 0)).into(),
+            failovers: FailoverReason::ALL.map(|reason| (reason.name(), 0)).into(),
             link_failures: 0,
             retried_writes: 0,
             refused_attempts: 0,

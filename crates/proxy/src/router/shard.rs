@@ -30,7 +30,7 @@ use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
 use tracing::warn;
 
 pub(crate) use self::routes::{ReplyCount, Route, RouteId};
-pub(super) use self::{availability::Availability, routes::Trouble};
+pub(super) use self::{availability::Availability, routes::FailoverReason};
 use self::{choice::Choice, ejection::Ejections, probe::Probe};
 use super::Counts;
 use crate::{
@@ -38,7 +38,7 @@ use crate::{
     local_reads::LocalReads,
     sessions::{Call, Sessions},
     timing::{
-        DOUBT_AFTER, HEARTBEAT_INTERVAL, LONG_WRITE_TTL, SHARD_STALLED_AFTER, SILENCE_MAX, STANDBY_INTERVAL,
+        HEARTBEAT_INTERVAL, LONG_WRITE_TTL, SHARD_STALLED_AFTER, SILENCE_MAX, STANDBY_INTERVAL, SUSPECT_AFTER,
     },
 };
 
@@ -101,7 +101,7 @@ pub(super) enum Purpose {
 impl Shard {
     /// Creates shard 0, without a route.
     pub(super) fn new(options: ClerkOptions, request_timeout: Option<Duration>, seed: u64) -> Shard {
-        let options = ClerkOptions { hedge_after: DOUBT_AFTER, silence_max: SILENCE_MAX, ..options };
+        let options = ClerkOptions { hedge_after: SUSPECT_AFTER, silence_max: SILENCE_MAX, ..options };
         Shard::with_pool(Pool::new(options, seed), request_timeout)
     }
 
@@ -244,8 +244,8 @@ impl Shard {
     }
 
     fn send_heartbeats(&mut self, proxy_name: &str, now: Duration) {
-        let has_doubt =
-            self.routes.is_empty() || self.routes.iter().any(Route::is_in_doubt) || self.choice.is_pending();
+        let is_evaluating =
+            self.routes.is_empty() || self.routes.iter().any(Route::is_suspected) || self.choice.is_pending();
         // `pontoon split` waits until each proxy has reached the new servers.
         let visitor = || Announcement { name: proxy_name.to_string(), is_route: false };
         self.pool.visit_new_servers(|| WireRequest::Plain(visitor().into_ping(false).into()));
@@ -253,7 +253,7 @@ impl Shard {
         for (connection, endpoint) in self.pool.usable() {
             let is_used = self.routes.iter().any(|route| route.endpoint == *endpoint);
             let probe = self.probes.entry(connection).or_default();
-            let interval = if is_used || has_doubt || probe.is_new() {
+            let interval = if is_used || is_evaluating || probe.is_new() {
                 HEARTBEAT_INTERVAL
             } else {
                 STANDBY_INTERVAL - probe.jitter()

@@ -8,14 +8,14 @@ use std::time::Duration;
 use pontoon_connection::protocol::{Condition, Role};
 
 use super::{
-    Counts, Route, RouteId, Shard, Trouble,
+    Counts, FailoverReason, Route, RouteId, Shard,
     latency::{Summary, WINDOW},
     probe::Probe,
 };
-use crate::timing::DOUBT_AFTER;
+use crate::timing::SUSPECT_AFTER;
 
 /// How long another server must stay better. By then, all older samples have left the window.
-pub(super) const PATIENCE: Duration = WINDOW.saturating_add(Duration::from_secs(1));
+pub(super) const HOLD_TIME: Duration = WINDOW.saturating_add(Duration::from_secs(1));
 
 /// The best round trips to servers in one zone differ by less than this.
 const ZONE_MARGIN: Duration = Duration::from_micros(150);
@@ -69,12 +69,12 @@ impl Shard {
                 other.round_trips.summary.map(|it| it.min),
             )
         };
-        let Some((trouble, best)) = better.min_by_key(|(_, other)| rank(other)) else { return };
+        let Some((reason, best)) = better.min_by_key(|(_, other)| rank(other)) else { return };
         let since = earlier.filter(|(id, _)| *id == route.id).map_or(now, |(_, since)| since);
-        if now < since + trouble.patience() {
+        if now < since + reason.hold_time() {
             self.choice = Choice(Some((route.id, since)));
         } else {
-            self.leave(self.routes.len() - 1, trouble, best.endpoint.clone(), now, counts);
+            self.leave(self.routes.len() - 1, reason, best.endpoint.clone(), now, counts);
         }
     }
 
@@ -91,9 +91,9 @@ impl Shard {
     fn is_candidate(&self, own: &Probe, other: &Probe, now: Duration) -> bool {
         let is_healthy = other.is_steady(now) && other.condition() == Condition::Healthy;
         // A lost packet costs at least TCP's timeout.
-        let is_lossless = other.round_trips.summary.is_some_and(|it| it.max < it.min + DOUBT_AFTER);
+        let is_lossless = other.round_trips.summary.is_some_and(|it| it.max < it.min + SUSPECT_AFTER);
         let is_trusted =
-            is_lossless && !other.is_crowded() && !self.ejections.contains(other.endpoint.member, now);
+            is_lossless && !other.is_half_full() && !self.ejections.contains(other.endpoint.member, now);
         other.endpoint.member != own.endpoint.member
             && is_healthy
             && (is_trusted || own.condition() == Condition::Slow)
@@ -102,27 +102,27 @@ impl Shard {
 
 /// Returns why the healthy server `other` is better than `own`, if it is. The thresholds for
 /// leaving and returning differ, which prevents flapping.
-fn drawback(own: &Probe, other: &Probe) -> Option<Trouble> {
+fn drawback(own: &Probe, other: &Probe) -> Option<FailoverReason> {
     if own.condition() == Condition::Slow {
-        return Some(Trouble::Slow);
+        return Some(FailoverReason::Slow);
     }
     let (own_trips, other_trips) = own.round_trips.summary.zip(other.round_trips.summary)?;
     let (own_reads, other_reads) = own.reads.summary.zip(other.reads.summary)?;
     let is_as_near = |other: Duration, own: Duration| other <= own + own / 8 + WINDOW_MARGIN / 2;
     if is_farther(own, other) && other_reads.min <= own_reads.min + NOISE_MARGIN {
-        Some(Trouble::Far)
+        Some(FailoverReason::Far)
     } else if other.role() != Some(Role::Leader) {
         None
     } else if own_reads.floor > other_reads.min * 2 + NOISE_MARGIN {
         // The follower is near the proxy, but far from the leader.
-        Some(Trouble::Far)
+        Some(FailoverReason::Far)
     } else {
         // The leader has more work than a follower, so its queues must not count.
         let is_near_now =
             is_as_near(other_trips.floor, own_trips.min) && other_trips.min <= own_trips.min + NOISE_MARGIN;
         let is_same_zone = is_as_near(other_trips.min_ever, own_trips.min_ever)
             && detour(other_trips, own_trips) <= ZONE_MARGIN / 2;
-        (is_near_now && is_same_zone).then_some(Trouble::Follower)
+        (is_near_now && is_same_zone).then_some(FailoverReason::Follower)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use crate::timing::DOUBT_AFTER;
+use crate::timing::SUSPECT_AFTER;
 
 /// Time for which a sample counts.
 pub(super) const WINDOW: Duration = Duration::from_secs(4);
@@ -51,7 +51,7 @@ impl Latency {
             jitter: times
                 .iter()
                 .map(|time| *time - min)
-                .rfind(|wait| *wait < DOUBT_AFTER)
+                .rfind(|wait| *wait < SUSPECT_AFTER)
                 .unwrap_or_default(),
             min_ever: self.summary.map_or(min, |earlier| earlier.min_ever.min(min)),
         });

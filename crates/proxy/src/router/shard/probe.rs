@@ -8,7 +8,7 @@ use pontoon_kv::mutants::{Mutant, planted};
 use pontoon_resp::ErrorCode;
 
 use super::latency::Latency;
-use crate::timing::{DOUBT_AFTER, HEARTBEAT_STALLED_AFTER, STEADY_AFTER, TICK};
+use crate::timing::{HEARTBEAT_STALLED_AFTER, STEADY_AFTER, SUSPECT_AFTER, TICK};
 
 /// One in this many heartbeats is padded. Subscribers and blocked clients send no requests that
 /// would reveal the loss of large packets.
@@ -139,7 +139,7 @@ impl Probe {
 
     /// Whether the latest heartbeat failed or is overdue.
     pub(super) fn is_late(&self, now: Duration) -> bool {
-        self.error.is_some() || matches!(self.heartbeat, Heartbeat::InFlight(at) if at + DOUBT_AFTER <= now)
+        self.error.is_some() || matches!(self.heartbeat, Heartbeat::InFlight(at) if at + SUSPECT_AFTER <= now)
     }
 
     /// Whether the latest heartbeat has failed, or takes longer than any distance explains.
@@ -168,7 +168,7 @@ impl Probe {
     }
 
     /// Whether half of the server's connections are in use.
-    pub(super) fn is_crowded(&self) -> bool {
+    pub(super) fn is_half_full(&self) -> bool {
         self.status.is_none_or(|(status, _)| status.connections >= status.connections_max / 2)
     }
 

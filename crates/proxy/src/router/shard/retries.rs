@@ -10,7 +10,7 @@ use pontoon_clerk::machine::{ConnectionId, Endpoint};
 use pontoon_connection::protocol::Condition;
 
 use super::{RouteId, Shard};
-use crate::timing::DOUBT_AFTER;
+use crate::timing::SUSPECT_AFTER;
 
 /// How long a failure counts against a route.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
@@ -71,7 +71,7 @@ impl Shard {
         now: Duration,
     ) {
         let reads = self.probe_at(server).and_then(|probe| probe.reads.summary);
-        let has_helped = reads.is_some_and(|reads| time <= DOUBT_AFTER + reads.min * 3);
+        let has_helped = reads.is_some_and(|reads| time <= SUSPECT_AFTER + reads.min * 3);
         if !has_helped {
             self.on_slow_reply(now);
         }

@@ -1,9 +1,9 @@
 //! The rules for choosing and leaving servers.
 //!
 //! A failover flushes client caches and may close the ends of a `REDIRECT`, so the router leaves a
-//! server only after a [`Trouble`] has persisted while another server did better. Being first to
-//! answer isn't enough, because any server may be first after the proxy or the whole cluster
-//! stalls.
+//! server only after a [`FailoverReason`] has persisted while another server did better. Being
+//! first to answer isn't enough, because any server may be first after the proxy or the whole
+//! cluster stalls.
 
 use std::{
     sync::{
@@ -45,7 +45,7 @@ pub(crate) struct Route {
     served_at: Option<Duration>,
     /// The time and the reason of a failure to open a link, unless a link has opened since.
     link_failure: Option<(Duration, String)>,
-    doubt: Option<Doubt>,
+    suspicion: Option<Suspicion>,
     pub(super) failures: FailureCount,
     /// When the server came into use, or last became the route for new links.
     pub(super) since: Duration,
@@ -61,7 +61,7 @@ pub(crate) struct ReplyCount(AtomicU64);
 
 /// A reason for leaving a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Trouble {
+pub(crate) enum FailoverReason {
     /// The server is silent, or has no connection.
     Unreachable,
     /// The server has no leader, or sends its clients away.
@@ -85,13 +85,14 @@ pub(crate) enum Trouble {
     Follower,
 }
 
+/// A reason for leaving a route that hasn't lasted long enough yet.
 #[derive(Debug, Clone, Copy)]
-struct Doubt {
-    trouble: Trouble,
+struct Suspicion {
+    reason: FailoverReason,
     since: Duration,
     /// The time since which another server has done better.
-    outdone_since: Option<Duration>,
-    /// The route's [`ReplyCount`] at `since`, or when its replies last excused the server.
+    outperformed_since: Option<Duration>,
+    /// The route's [`ReplyCount`] at `since`, or when replies last showed that the server is up.
     replies: u64,
 }
 
@@ -105,44 +106,49 @@ impl ReplyCount {
     }
 }
 
-impl Trouble {
-    pub(crate) const ALL: [Trouble; 10] = [
-        Trouble::Unreachable,
-        Trouble::Unfit,
-        Trouble::Full,
-        Trouble::Busy,
-        Trouble::Late,
-        Trouble::Faulty,
-        Trouble::Failing,
-        Trouble::Slow,
-        Trouble::Far,
-        Trouble::Follower,
+impl FailoverReason {
+    pub(crate) const ALL: [FailoverReason; 10] = [
+        FailoverReason::Unreachable,
+        FailoverReason::Unfit,
+        FailoverReason::Full,
+        FailoverReason::Busy,
+        FailoverReason::Late,
+        FailoverReason::Faulty,
+        FailoverReason::Failing,
+        FailoverReason::Slow,
+        FailoverReason::Far,
+        FailoverReason::Follower,
     ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Trouble::Unreachable => "unreachable",
-            Trouble::Unfit => "unfit",
-            Trouble::Full => "full",
-            Trouble::Busy => "busy",
-            Trouble::Late => "late",
-            Trouble::Faulty => "faulty",
-            Trouble::Failing => "failing",
-            Trouble::Slow => "slow",
-            Trouble::Far => "far",
-            Trouble::Follower => "follower",
+            FailoverReason::Unreachable => "unreachable",
+            FailoverReason::Unfit => "unfit",
+            FailoverReason::Full => "full",
+            FailoverReason::Busy => "busy",
+            FailoverReason::Late => "late",
+            FailoverReason::Faulty => "faulty",
+            FailoverReason::Failing => "failing",
+            FailoverReason::Slow => "slow",
+            FailoverReason::Far => "far",
+            FailoverReason::Follower => "follower",
         }
     }
 
     /// The time for which another server must do better.
-    pub(super) fn patience(self) -> Duration {
+    pub(super) fn hold_time(self) -> Duration {
         Duration::from_millis(match self {
-            Trouble::Unreachable | Trouble::Unfit | Trouble::Full | Trouble::Failing => 125,
-            Trouble::Faulty => 1_000,
-            Trouble::Late => 2_000,
+            FailoverReason::Unreachable
+            | FailoverReason::Unfit
+            | FailoverReason::Full
+            | FailoverReason::Failing => 125,
+            FailoverReason::Faulty => 1_000,
+            FailoverReason::Late => 2_000,
             // Servers can end the same slow write seconds apart. Retries bridge the time.
-            Trouble::Busy => 8_000,
-            Trouble::Slow | Trouble::Far | Trouble::Follower => return choice::PATIENCE,
+            FailoverReason::Busy => 8_000,
+            FailoverReason::Slow | FailoverReason::Far | FailoverReason::Follower => {
+                return choice::HOLD_TIME;
+            }
         })
     }
 
@@ -150,22 +156,28 @@ impl Trouble {
     /// heartbeats may not show whether the problem is over.
     fn ejection(self) -> Option<Duration> {
         Some(Duration::from_secs(match self {
-            Trouble::Follower => return None,
-            Trouble::Unreachable | Trouble::Unfit | Trouble::Full | Trouble::Far => 10,
-            Trouble::Busy | Trouble::Late | Trouble::Faulty | Trouble::Slow => 60,
-            Trouble::Failing => 300,
+            FailoverReason::Follower => return None,
+            FailoverReason::Unreachable
+            | FailoverReason::Unfit
+            | FailoverReason::Full
+            | FailoverReason::Far => 10,
+            FailoverReason::Busy | FailoverReason::Late | FailoverReason::Faulty | FailoverReason::Slow => 60,
+            FailoverReason::Failing => 300,
         }))
     }
 
     /// Whether all links must leave at once, whatever that costs their clients.
     fn ends_links(self) -> bool {
-        !matches!(self, Trouble::Full | Trouble::Slow | Trouble::Far | Trouble::Follower)
+        !matches!(
+            self,
+            FailoverReason::Full | FailoverReason::Slow | FailoverReason::Far | FailoverReason::Follower
+        )
     }
 
-    /// Whether one trouble continues the other. A server that sends its clients away also closes
+    /// Whether one problem continues the other. A server that sends its clients away also closes
     /// the router's connections.
-    fn continues(self, other: Trouble) -> bool {
-        let is_failure = |trouble| matches!(trouble, Trouble::Unreachable | Trouble::Unfit);
+    fn continues(self, other: FailoverReason) -> bool {
+        let is_failure = |reason| matches!(reason, FailoverReason::Unreachable | FailoverReason::Unfit);
         self == other || is_failure(self) && is_failure(other)
     }
 }
@@ -176,8 +188,8 @@ impl Route {
         self.served_at.is_some_and(|at| now < at + RECENT)
     }
 
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.doubt.is_some()
+    pub(crate) fn is_suspected(&self) -> bool {
+        self.suspicion.is_some()
     }
 
     pub(super) fn link_failure(&self, now: Duration) -> Option<&str> {
@@ -235,8 +247,8 @@ impl Shard {
         });
         for at in (0..self.routes.len()).rev() {
             self.renew_cache_lease(at, now);
-            if let Some((trouble, better)) = self.review(at, now) {
-                return self.leave(at, trouble, better, now, counts);
+            if let Some((reason, better)) = self.review(at, now) {
+                return self.leave(at, reason, better, now, counts);
             }
         }
     }
@@ -269,68 +281,71 @@ impl Shard {
         route.allows_caches = allows_caches;
     }
 
-    /// Re-evaluates a route. Returns a better server once the trouble has lasted long enough.
-    fn review(&mut self, at: usize, now: Duration) -> Option<(Trouble, Endpoint)> {
-        let earlier = self.routes[at].doubt.take();
-        let trouble = self.trouble(at, now)?;
+    /// Re-evaluates a route. Returns a better server once the problem has lasted long enough.
+    fn review(&mut self, at: usize, now: Duration) -> Option<(FailoverReason, Endpoint)> {
+        let earlier = self.routes[at].suspicion.take();
+        let reason = self.reason_to_leave(at, now)?;
         let replies = self.routes[at].links.get();
-        let mut doubt = match earlier {
-            Some(doubt) if trouble.continues(doubt.trouble) => Doubt { trouble, ..doubt },
-            _ => Doubt { trouble, since: now, outdone_since: None, replies },
+        let mut suspicion = match earlier {
+            Some(suspicion) if reason.continues(suspicion.reason) => Suspicion { reason, ..suspicion },
+            _ => Suspicion { reason, since: now, outperformed_since: None, replies },
         };
-        if trouble == Trouble::Unreachable
-            && replies >= doubt.replies + LOADED_REPLIES_MIN
-            && now < doubt.since + RECENT
+        if reason == FailoverReason::Unreachable
+            && replies >= suspicion.replies + LOADED_REPLIES_MIN
+            && now < suspicion.since + RECENT
         {
-            doubt = Doubt { outdone_since: None, replies, ..doubt };
+            suspicion = Suspicion { outperformed_since: None, replies, ..suspicion };
         }
         let own = &self.routes[at].endpoint;
-        let better =
-            self.best_server(now, |endpoint, probe| endpoint != own && self.outdoes(probe, own, doubt, now));
-        doubt.outdone_since = better.as_ref().map(|_| doubt.outdone_since.unwrap_or(now));
-        let excused = match self.probe_at(own).and_then(|probe| probe.round_trips.summary) {
+        let better = self.best_server(now, |endpoint, probe| {
+            endpoint != own && self.outperforms(probe, own, suspicion, now)
+        });
+        suspicion.outperformed_since = better.as_ref().map(|_| suspicion.outperformed_since.unwrap_or(now));
+        let tolerated_silence = match self.probe_at(own).and_then(|probe| probe.round_trips.summary) {
             // The server may be encoding a huge reply, which would silence the next one, too.
-            Some(_) if trouble == Trouble::Unreachable && self.has_long_write(now) => SILENCE_MAX,
-            Some(trips) if trouble == Trouble::Unreachable => trips.jitter * SILENT_JITTERS_MAX,
+            Some(_) if reason == FailoverReason::Unreachable && self.has_long_write(now) => SILENCE_MAX,
+            Some(trips) if reason == FailoverReason::Unreachable => trips.jitter * SILENT_JITTERS_MAX,
             _ => Duration::ZERO,
         };
-        self.routes[at].doubt = Some(doubt);
-        if doubt.outdone_since? + trouble.patience() <= now && doubt.since + excused <= now {
-            Some((trouble, better?))
+        self.routes[at].suspicion = Some(suspicion);
+        if suspicion.outperformed_since? + reason.hold_time() <= now
+            && suspicion.since + tolerated_silence <= now
+        {
+            Some((reason, better?))
         } else {
             None
         }
     }
 
-    fn trouble(&self, at: usize, now: Duration) -> Option<Trouble> {
+    fn reason_to_leave(&self, at: usize, now: Duration) -> Option<FailoverReason> {
         let route = &self.routes[at];
         let Some(probe @ Probe { status: Some((status, _)), .. }) = self.probe_of(route) else {
-            return Some(Trouble::Unreachable);
+            return Some(FailoverReason::Unreachable);
         };
         let takes_new_links = at + 1 == self.routes.len();
         let has_alternative = || self.alternative(&route.endpoint, now).is_some();
         match status.role {
-            Role::Leaderless | Role::Leaving => Some(Trouble::Unfit),
-            _ if route.failures.end_route(now) && has_alternative() => Some(Trouble::Failing),
-            _ if probe.condition() == Condition::Faulty && has_alternative() => Some(Trouble::Faulty),
-            _ if takes_new_links && self.is_full(&route.endpoint, status, now) => Some(Trouble::Full),
+            Role::Leaderless | Role::Leaving => Some(FailoverReason::Unfit),
+            _ if route.failures.end_route(now) && has_alternative() => Some(FailoverReason::Failing),
+            _ if probe.condition() == Condition::Faulty && has_alternative() => Some(FailoverReason::Faulty),
+            _ if takes_new_links && self.is_full(&route.endpoint, status, now) => Some(FailoverReason::Full),
             _ if !probe.is_late(now) => None,
-            _ if status.apply_state != ApplyState::Current => Some(Trouble::Busy),
-            _ => Some(Trouble::Late),
+            _ if status.apply_state != ApplyState::Current => Some(FailoverReason::Busy),
+            _ => Some(FailoverReason::Late),
         }
     }
 
-    /// Whether a server has done better than one in doubt.
-    fn outdoes(&self, probe: &Probe, own: &Endpoint, doubt: Doubt, now: Duration) -> bool {
+    /// Whether a server has done better than a suspected one.
+    fn outperforms(&self, probe: &Probe, own: &Endpoint, suspicion: Suspicion, now: Duration) -> bool {
         let endpoint = &probe.endpoint;
         let Some((status, heard_at)) = &probe.status else { return false };
         let serves =
-            probe.served.is_some_and(|it| it.sent_at >= doubt.since && now < it.answered_at + RECENT);
-        match doubt.trouble {
+            probe.served.is_some_and(|it| it.sent_at >= suspicion.since && now < it.answered_at + RECENT);
+        match suspicion.reason {
             // If the silent server is the leader, no other one serves before an election.
-            Trouble::Unreachable => *heard_at >= doubt.since,
-            Trouble::Unfit | Trouble::Busy | Trouble::Late => serves,
-            Trouble::Full => serves && !self.is_full(endpoint, status, now),
+            FailoverReason::Unreachable => *heard_at >= suspicion.since,
+            FailoverReason::Unfit | FailoverReason::Busy | FailoverReason::Late => serves,
+            FailoverReason::Full => serves && !self.is_full(endpoint, status, now),
             _ => serves && probe.is_steady(now) && endpoint.member != own.member,
         }
     }
@@ -341,7 +356,7 @@ impl Shard {
     }
 
     /// Chooses among the servers that qualify. The leader saves each request a hop, but not all
-    /// proxies should crowd it. Among equals, the pool's random order decides.
+    /// proxies should use it. Among equals, the pool's random order decides.
     pub(super) fn best_server(
         &self,
         now: Duration,
@@ -358,7 +373,7 @@ impl Shard {
                 probe.condition() == Condition::Slow,
                 self.ejections.contains(endpoint.member, now),
                 probe.is_late(now),
-                probe.is_crowded(),
+                probe.is_half_full(),
                 self.is_far(probe, now),
                 status.role != Role::Leader,
             ];
@@ -370,7 +385,7 @@ impl Shard {
     pub(super) fn leave(
         &mut self,
         at: usize,
-        trouble: Trouble,
+        reason: FailoverReason,
         better: Endpoint,
         now: Duration,
         counts: &mut Counts,
@@ -379,19 +394,19 @@ impl Shard {
         info!(
             shard = self.name(),
             server = self.routes[at].endpoint.name,
-            reason = trouble.name(),
+            reason = reason.name(),
             "leaving server"
         );
         self.wakes_all = true;
-        if let Some(length) = trouble.ejection() {
+        if let Some(length) = reason.ejection() {
             self.ejections.add(self.routes[at].endpoint.member, length, now);
         }
-        self.routes[at].keeps_links = trouble == Trouble::Full;
-        if trouble.ends_links() {
+        self.routes[at].keeps_links = reason == FailoverReason::Full;
+        if reason.ends_links() {
             self.routes.remove(at);
         }
         if took_new_links {
-            *counts.failovers.entry(trouble.name()).or_default() += 1;
+            *counts.failovers.entry(reason.name()).or_default() += 1;
             self.use_server(better, now);
         }
     }
@@ -417,7 +432,7 @@ impl Shard {
             confirmed_at: now,
             served_at: None,
             link_failure: None,
-            doubt: None,
+            suspicion: None,
             failures: FailureCount::None,
             since: now,
             keeps_links: false,
