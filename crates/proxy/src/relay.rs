@@ -27,7 +27,7 @@ mod lane;
 mod lanes;
 mod link;
 mod merge;
-mod place;
+mod placement;
 mod pops;
 mod queue;
 mod request;
@@ -450,7 +450,7 @@ impl Relay {
                 && self.client.takes_replies()
                 && let Some(request) = self.client.next_request(env)
             {
-                is_direct &= !request.scope.is_wide();
+                is_direct &= !request.scope.fans_out();
                 if is_direct {
                     self.lanes.active_mut().push(request, &mut self.client, env);
                 } else {

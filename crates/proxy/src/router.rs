@@ -24,7 +24,7 @@ pub use self::report::Counts;
 use self::shard::Availability;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
 pub(crate) use self::{
-    client_ids::{ClientIds, LinkPlace},
+    client_ids::{ClientIds, LinkLocation},
     report::register_metric,
 };
 use crate::{

@@ -272,13 +272,13 @@ fn progress_at(lanes: &Lanes, client: &Client, env: &Env) -> Duration {
 fn may_write_past_down_shard(lanes: &Lanes, client: &Client, router: &Router) -> bool {
     let is_awaited =
         |id| lanes.are_drained() || lanes.iter().any(|lane| lane.shard() == id && !lane.queue().is_empty());
-    let is_wide_write = |first: &PendingRequest| is_write(first) && first.scope.is_wide();
+    let is_fan_out_write = |first: &PendingRequest| is_write(first) && first.scope.fans_out();
     let may_move = |request: &PendingRequest| is_write(request) && request.received_at <= router.grown_at;
     !router.is_unsharded()
         && (!client.lifecycle().is_closing()
             || client.inbox().iter().any(is_write)
             || lanes.requests(client).any(may_move)
-            || lanes.active().queue().first().is_some_and(is_wide_write))
+            || lanes.active().queue().first().is_some_and(is_fan_out_write))
         && router.shards().any(|shard| shard.is_down() && is_awaited(shard.id()))
 }
 

@@ -187,7 +187,7 @@ impl Context {
             .into_iter()
             .filter(|words| !words.is_empty())
             .chain(self.requests.iter().cloned())
-            .chain(self.is_subscriber().then(|| own("RENEW", &renewal)))
+            .chain(self.is_subscriber().then(|| proxy_request("RENEW", &renewal)))
     }
 }
 
@@ -255,10 +255,10 @@ impl Transaction {
     pub(super) fn requests(&self) -> impl Iterator<Item = Vec<Bytes>> {
         let watched = self.watched.elements.iter().filter(|_| !planted(Mutant::ProxyForgetsWatch));
         (self.caching.iter().cloned())
-            .chain(watched.map(|arguments| own("WATCH", arguments)))
+            .chain(watched.map(|arguments| proxy_request("WATCH", arguments)))
             .chain(self.is_intact.map(|_| vec!["MULTI".into()]))
             .chain(self.queued.iter().cloned())
-            .chain((self.is_intact == Some(false)).then(|| own("ABORT", &[])))
+            .chain((self.is_intact == Some(false)).then(|| proxy_request("ABORT", &[])))
     }
 }
 
@@ -266,7 +266,7 @@ fn database(word: Option<&Bytes>) -> u8 {
     word.and_then(|word| parse_integer(word)?.try_into().ok()).unwrap_or(0)
 }
 
-fn own(name: &'static str, arguments: &[Bytes]) -> Vec<Bytes> {
+fn proxy_request(name: &'static str, arguments: &[Bytes]) -> Vec<Bytes> {
     [&[PROXY.into(), name.into()], arguments].concat()
 }
 

@@ -36,7 +36,7 @@ use super::{
     env::Env,
     frames::{NOT_READY, OK, OVERTAKEN, UNKNOWN, error_frame, is_error, unavailable},
     link::{HeldFrames, Link, LinkEnd, Received},
-    place::Place,
+    placement::Placement,
     queue::{InFlight, Queue},
     request::{Kind, PendingRequest, Progress, Scope},
     words::is_word,
@@ -155,8 +155,8 @@ impl Lane {
         self.outbox.push(request);
         if self.refusal.is_some() {
             self.refuse_all(client, env);
-        } else if self.queue().first().is_some_and(|first| matches!(first.kind, Kind::Own)) {
-            self.pass_own_replies(client, env);
+        } else if self.queue().first().is_some_and(|first| matches!(first.kind, Kind::Proxy)) {
+            self.pass_proxy_replies(client, env);
         }
     }
 
@@ -282,8 +282,8 @@ impl Lane {
 
     /// Tells the router where a `REDIRECT` finds the client.
     fn register_link(&self, client: &Client, router: &mut Router) {
-        if let Some(place) = self.link.place() {
-            router.client_ids.on_link(client.id(), place);
+        if let Some(location) = self.link.location() {
+            router.client_ids.on_link(client.id(), location);
         }
     }
 
@@ -353,12 +353,12 @@ impl Lane {
                 // The client may never use this shard.
                 Received::Unrestorable => self.drop_link(client, env.now),
             }
-            self.pass_own_replies(client, env);
+            self.pass_proxy_replies(client, env);
         }
     }
 
     /// Passes on the replies that need no server.
-    fn pass_own_replies(&mut self, client: &mut Client, env: &mut Env) {
+    fn pass_proxy_replies(&mut self, client: &mut Client, env: &mut Env) {
         while let Some(Progress::Answered(reply)) = self.queue().first().map(|first| &first.progress) {
             let reply = reply.clone();
             self.finish(&[reply], client, env);
@@ -368,7 +368,7 @@ impl Lane {
     fn on_reply(&mut self, frame: Bytes, client: &mut Client, env: &mut Env) {
         match self.queue().awaited() {
             Some(_) if is_error(&frame) && self.retries_transaction() => self.give_up(client, env),
-            Some(first) if first.kind.is_of_server() => {
+            Some(first) if first.kind.is_server_local() => {
                 client.login_mut().on_reply(first, &frame);
                 self.link.held_mut().replies.push(frame);
             }
@@ -426,7 +426,7 @@ impl Lane {
             Notice::Refused(cause, error) if first.is_some() => self.on_refusal(cause, &error, client, env),
             // No session protects this command, so it isn't retried.
             Notice::Unknown(error)
-                if first.is_some_and(|first| first.kind.is_of_server() && first.seq.is_none()) =>
+                if first.is_some_and(|first| first.kind.is_server_local() && first.seq.is_none()) =>
             {
                 self.on_reply(error_frame(&error), client, env);
             }
@@ -539,7 +539,7 @@ impl Lane {
             env.router.on_last_slot(self.shard(), last);
         }
         let first = self.queue().awaited().expect("a refusal has a request");
-        if !first.scope.is_wide() && first.slot.is_some_and(|earlier| earlier != slot) {
+        if !first.scope.fans_out() && first.slot.is_some_and(|earlier| earlier != slot) {
             // Each of two shards has named a slot of the other.
             return self.on_reply(error_frame(CommandError::CROSS_SLOT.to_string().as_bytes()), client, env);
         }
@@ -548,7 +548,7 @@ impl Lane {
         // executed one, they all keep their numbers, and each must get its own answer here.
         let keeps_numbers = (self.queue().iter().skip(1).chain(client.inbox().iter()))
             .any(|later| later.shard == self.shard() && later.may_be_recorded());
-        if self.queue().sent() > 1 || first.kind.is_of_server() || self.transaction().is_open() {
+        if self.queue().sent() > 1 || first.kind.is_server_local() || self.transaction().is_open() {
             self.link.set_failures(0);
             let in_flight =
                 if keeps_numbers { InFlight::FirstRefused } else { InFlight::FirstAndNumberedRefused };
@@ -572,11 +572,11 @@ impl Lane {
     fn on_deferred(&mut self, client: &mut Client, now: Duration) {
         self.outbox.on_deferred(client.intake().count(), now);
         self.link.set_failures(0);
-        if self.queue().in_flight().any(|later| later.kind.is_of_server() || later.kind == Kind::Unknown) {
+        if self.queue().in_flight().any(|later| later.kind.is_server_local() || later.kind == Kind::Unknown) {
             // The server may have executed later requests that change the state of the link.
             self.drop_link_after(InFlight::FirstAndNumberedRefused, client, now);
         } else {
-            let later = self.queue().in_flight().skip(1).filter(|later| later.kind != Kind::Own).count();
+            let later = self.queue().in_flight().skip(1).filter(|later| later.kind != Kind::Proxy).count();
             self.link.ignore_answers(later);
             self.outbox.rewind(InFlight::FirstAndNumberedRefused);
         }
@@ -591,7 +591,7 @@ impl Lane {
         let last_lost = self.outbox.on_session_expired(client.inbox_mut(), env.router);
         // A transaction must not go on without one of its commands.
         let may_be_in_transaction = self.transaction().is_open()
-            || self.queue().iter().chain(client.inbox().iter()).any(|request| request.kind.is_of_server());
+            || self.queue().iter().chain(client.inbox().iter()).any(|request| request.kind.is_server_local());
         if may_be_in_transaction && last_lost.is_some() {
             self.give_up(client, env);
         } else {
@@ -689,9 +689,10 @@ impl Lane {
             }
         };
         // After a failed `SELECT`, later commands would do something else than intended.
-        let may_change_context =
-            kind == Kind::OfServer && first.policy == RequestPolicy::AnyShard && first.scope != Scope::Copy;
-        if may_change_context || kind.is_of_server() && !has_shards {
+        let may_change_context = kind == Kind::ServerLocal
+            && first.policy == RequestPolicy::AnyShard
+            && first.scope != Scope::Copy;
+        if may_change_context || kind.is_server_local() && !has_shards {
             client.lifecycle_mut().close();
             if has_shards {
                 client.lifecycle_mut().abort();
@@ -713,7 +714,7 @@ impl Lane {
     fn skip_visit_if_down(&mut self, client: &mut Client, env: &mut Env) {
         if env.router.shard(self.shard()).is_down()
             && let Some(first) = self.queue().first()
-            && first.scope.is_wide()
+            && first.scope.fans_out()
             && matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
             && env.router.shards().any(|shard| !shard.is_down())
         {
@@ -725,7 +726,7 @@ impl Lane {
         let has_exec = || self.queue().iter().any(|request| matches!(request.kind, Kind::Exec { .. }));
         let must_stay = first.seq.is_some()
             || self.has_subscription_change()
-            || matches!(Place::of(first, pin), Place::Slot(_))
+            || matches!(Placement::of(first, pin), Placement::Slot(_))
             || matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec();
         !must_stay
     }
@@ -734,7 +735,10 @@ impl Lane {
     /// Giving up would turn a result that is on its way into `-UNKNOWN`.
     fn awaits_long_write(&self, env: &Env) -> bool {
         env.router.shard(self.shard()).has_long_write(env.now)
-            && (self.queue().in_flight().any(|request| request.kind.writes() || request.kind.is_of_server())
+            && (self
+                .queue()
+                .in_flight()
+                .any(|request| request.kind.writes() || request.kind.is_server_local())
                 || self.queue().iter().any(|request| request.kind.writes() && request.is_uncertain()))
     }
 }

@@ -16,7 +16,7 @@ use pontoon_resp::{FrameParser, cluster::ShardId, encode_request};
 
 use super::{context::Context, env::Env};
 use crate::{
-    router::{LinkPlace, ReplyCount, Route, RouteId},
+    router::{LinkLocation, ReplyCount, Route, RouteId},
     timing::OPEN_TIMEOUT,
 };
 
@@ -399,9 +399,9 @@ impl Link {
     }
 
     /// Identifies the current connection and its server, for a `REDIRECT`.
-    pub(super) fn place(&self) -> Option<LinkPlace> {
+    pub(super) fn location(&self) -> Option<LinkLocation> {
         let stream = self.state.stream()?;
-        Some(LinkPlace { id: stream.id, route: stream.route, member: stream.server.member })
+        Some(LinkLocation { id: stream.id, route: stream.route, member: stream.server.member })
     }
 
     /// Returns the route of the current connection, or else of the previous one.

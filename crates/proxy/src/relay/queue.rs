@@ -141,7 +141,7 @@ impl Queue {
         }
         // The requests behind a deferred read are sent again.
         let is_trial = |earlier: &PendingRequest| !earlier.kind.writes() && earlier.seq.is_some();
-        if request.kind == Kind::OfServer
+        if request.kind == Kind::ServerLocal
             && has_writes_in_flight
             && !request.is_retryable()
             && self.in_flight().any(is_trial)
@@ -186,7 +186,7 @@ impl Queue {
                 InFlight::FirstAndNumberedRefused => at > 0 && request.seq.is_none(),
             };
             if may_have_run {
-                request.doubt();
+                request.mark_uncertain();
             }
         }
         self.sent = 0;

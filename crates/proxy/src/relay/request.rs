@@ -69,7 +69,7 @@ pub(super) enum Kind {
     /// A read that may wait for data, such as `XREAD BLOCK`.
     BlockingRead,
     /// A command that the server answers itself.
-    OfServer,
+    ServerLocal,
     Multi,
     /// `EXEC`, and whether a write has come since `MULTI`.
     Exec {
@@ -79,7 +79,7 @@ pub(super) enum Kind {
     /// prevents clients from sending `PROXY`.
     Unknown,
     /// A request that the proxy answers itself.
-    Own,
+    Proxy,
 }
 
 /// How many shards or slots must execute a request. Inside a transaction, this is always one.
@@ -102,13 +102,13 @@ impl Kind {
     pub(super) fn of(words: &[Bytes]) -> (Kind, RequestPolicy) {
         const UNKNOWN: (Kind, RequestPolicy) = (Kind::Unknown, RequestPolicy::Key);
         let Some(spec) = registry::find(&words[0]) else {
-            let is_of_cluster = |name: &Bytes| Setting::find(&name.to_ascii_lowercase()).is_some();
+            let is_cluster_setting = |name: &Bytes| Setting::find(&name.to_ascii_lowercase()).is_some();
             return match RequestPolicy::of_server(&words[0], words.get(1)) {
                 // `CONFIG SET` changes the settings of the cluster, or else those of a server.
-                Some(RequestPolicy::AllNodes(_)) if words.get(2).is_some_and(is_of_cluster) => {
-                    (Kind::OfServer, RequestPolicy::Owner)
+                Some(RequestPolicy::AllNodes(_)) if words.get(2).is_some_and(is_cluster_setting) => {
+                    (Kind::ServerLocal, RequestPolicy::Owner)
                 }
-                policy => policy.map_or(UNKNOWN, |policy| (Kind::OfServer, policy)),
+                policy => policy.map_or(UNKNOWN, |policy| (Kind::ServerLocal, policy)),
             };
         };
         if spec.has(READONLY | BLOCKING | BATCH) || !spec.subcommands().is_empty() {
@@ -148,8 +148,8 @@ impl Kind {
 
     /// Whether the request may change the connection's state, and may have any number of replies.
     /// `PROXY STATE` follows it.
-    pub(super) fn is_of_server(self) -> bool {
-        matches!(self, Kind::OfServer | Kind::Multi | Kind::Exec { .. })
+    pub(super) fn is_server_local(self) -> bool {
+        matches!(self, Kind::ServerLocal | Kind::Multi | Kind::Exec { .. })
     }
 }
 
@@ -168,7 +168,7 @@ impl Scope {
     }
 
     /// Whether the request concerns several shards or slots.
-    pub(super) fn is_wide(self) -> bool {
+    pub(super) fn fans_out(self) -> bool {
         matches!(self, Scope::Every(_) | Scope::Slots(_))
     }
 }
@@ -201,7 +201,7 @@ impl PendingRequest {
 
     /// Takes the request, leaving a placeholder behind.
     pub(super) fn take(&mut self) -> PendingRequest {
-        std::mem::replace(self, PendingRequest::new(Vec::new(), Kind::Own, Duration::ZERO))
+        std::mem::replace(self, PendingRequest::new(Vec::new(), Kind::Proxy, Duration::ZERO))
     }
 
     /// Restricts the request to a single shard.
@@ -213,7 +213,7 @@ impl PendingRequest {
     /// Whether this is a non-blocking, single-shard data command that hasn't been numbered yet.
     pub(super) fn is_ordinary(&self) -> bool {
         matches!(self.kind, Kind::Read | Kind::QuickRead | Kind::TrialRead | Kind::Write)
-            && !self.scope.is_wide()
+            && !self.scope.fans_out()
             && self.seq.is_none()
             && self.transaction.is_none()
     }
@@ -234,13 +234,13 @@ impl PendingRequest {
     }
 
     pub(super) fn is_ping(&self) -> bool {
-        self.kind == Kind::OfServer && is_word(&self.words, 0, "ping")
+        self.kind == Kind::ServerLocal && is_word(&self.words, 0, "ping")
     }
 
     /// Whether the request is safe to retry. Servers refuse retries of administrative commands.
     pub(super) fn is_retryable(&self) -> bool {
         let is_any = |at, names: &[&str]| names.iter().any(|name| is_word(&self.words, at, name));
-        self.kind != Kind::OfServer
+        self.kind != Kind::ServerLocal
             || self.is_subscription()
             || is_any(0, &["auth", "discard", "echo", "hello", "ping", "reset", "select", "unwatch", "watch"])
             || is_any(0, &["client"]) && is_any(1, &["caching", "setinfo", "setname"])
@@ -248,18 +248,18 @@ impl PendingRequest {
 
     /// Whether the request is sent in `PROXY RANGE`.
     pub(super) fn has_range(&self) -> bool {
-        matches!(self.scope, Scope::Every(_)) && !self.kind.is_of_server()
+        matches!(self.scope, Scope::Every(_)) && !self.kind.is_server_local()
     }
 
     /// Ends the request without a server.
     pub(super) fn answer(&mut self, reply: Bytes) {
-        self.kind = Kind::Own;
+        self.kind = Kind::Proxy;
         self.seq = None;
         self.progress = Progress::Answered(reply);
     }
 
     /// Records that a link has ended which may have executed the request.
-    pub(super) fn doubt(&mut self) {
+    pub(super) fn mark_uncertain(&mut self) {
         if let Progress::Tried(at) = self.progress {
             self.progress = Progress::Uncertain(at);
         }
@@ -276,7 +276,7 @@ impl PendingRequest {
 
     /// Whether the request may have changed something, although the relay has no reply.
     pub(super) fn may_be_executed(&self) -> bool {
-        self.is_uncertain() && (self.kind.writes() || self.kind.is_of_server())
+        self.is_uncertain() && (self.kind.writes() || self.kind.is_server_local())
     }
 
     /// Whether the relay sends a cancellation instead of this request. A blocking command can't
@@ -290,10 +290,10 @@ impl PendingRequest {
     /// them.
     pub(super) fn delays_writes(&self) -> bool {
         match self.kind {
-            Kind::Read | Kind::BlockingRead | Kind::OfServer | Kind::Unknown => true,
+            Kind::Read | Kind::BlockingRead | Kind::ServerLocal | Kind::Unknown => true,
             Kind::QuickRead | Kind::TrialRead => self.seq.is_none(),
             Kind::Exec { has_write } => !has_write,
-            Kind::Write | Kind::Pop { .. } | Kind::Multi | Kind::Own => false,
+            Kind::Write | Kind::Pop { .. } | Kind::Multi | Kind::Proxy => false,
         }
     }
 }

@@ -18,7 +18,7 @@ use super::{
     context::Transaction,
     env::Env,
     lanes::Lanes,
-    place::Place,
+    placement::Placement,
     queue::Queue,
     request::{Kind, PendingRequest, Scope},
     subscriptions,
@@ -109,14 +109,14 @@ impl Steering {
         env: &mut Env,
     ) -> bool {
         let active = lanes.active();
-        let Some((place, count)) = independent_requests(client.inbox(), active.transaction(), pin) else {
+        let Some((placement, count)) = independent_requests(client.inbox(), active.transaction(), pin) else {
             return false;
         };
-        let Target::Shard(shard) = target_of(place, active.shard(), env.router) else { return false };
+        let Target::Shard(shard) = target_of(placement, active.shard(), env.router) else { return false };
         if lanes.are_drained() && active.transaction().is_empty() {
             lanes.activate(shard, client, env);
         }
-        self.has_used_keys |= matches!(place, Place::Slot(_));
+        self.has_used_keys |= matches!(placement, Placement::Slot(_));
         for _ in 0..count {
             lanes.assign(client.inbox_mut().pop(), shard, client, env);
         }
@@ -135,7 +135,7 @@ impl Steering {
         let first = first_of(client.inbox());
         let active = lanes.active().shard();
         let is_drained = lanes.are_drained();
-        let may_follow = !first.scope.is_wide()
+        let may_follow = !first.scope.fans_out()
             && first.is_retryable()
             && first.transaction.is_none()
             && lanes.others().iter().all(|lane| lane.queue().is_empty());
@@ -191,7 +191,7 @@ fn resolve_scope(client: &mut Client, is_in_transaction: bool, pin: Option<Slot>
     let is_per_database =
         matches!(first.policy, RequestPolicy::MultiShard(_) | RequestPolicy::AllShards(Reach::Database, _));
     match first.scope {
-        scope if !scope.is_wide() => {}
+        scope if !scope.fans_out() => {}
         _ if is_in_transaction || is_per_database && pin.is_some() => first.narrow(),
         Scope::Slots(policy) => client.split_first(policy),
         _ => {}
@@ -200,9 +200,13 @@ fn resolve_scope(client: &mut Client, is_in_transaction: bool, pin: Option<Slot>
 
 /// If the inbox starts with an independent command or transaction, returns its destination and how
 /// many requests it consists of. `active` is the transaction state of the active lane.
-fn independent_requests(inbox: &Queue, active: &Transaction, pin: Option<Slot>) -> Option<(Place, usize)> {
+fn independent_requests(
+    inbox: &Queue,
+    active: &Transaction,
+    pin: Option<Slot>,
+) -> Option<(Placement, usize)> {
     let first = first_of(inbox);
-    let (place, count) = match first.kind {
+    let (placement, count) = match first.kind {
         _ if first.transaction.is_some() || first.policy == RequestPolicy::Owner => return None,
         Kind::Multi if first.words.len() == 1 && !active.has_watches() => {
             let queued = || inbox.iter().skip(1).take_while(|later| later.is_ordinary());
@@ -211,20 +215,21 @@ fn independent_requests(inbox: &Queue, active: &Transaction, pin: Option<Slot>) 
             if !matches!(last.kind, Kind::Exec { .. }) || last.seq.is_some() {
                 return None;
             }
-            (Place::Slot(queued().find_map(|later| slot_of(&later.words, pin))?), count)
+            (Placement::Slot(queued().find_map(|later| slot_of(&later.words, pin))?), count)
         }
-        _ if first.is_ordinary() => (Place::of(first, pin), 1),
+        _ if first.is_ordinary() => (Placement::of(first, pin), 1),
         _ => return None,
     };
     // A pinned database keeps all requests in order, including those for shard channels.
-    pin.map_or(place != Place::Any, |pin| place == Place::Slot(pin)).then_some((place, count))
+    pin.map_or(placement != Placement::Any, |pin| placement == Placement::Slot(pin))
+        .then_some((placement, count))
 }
 
 /// The shard for the first request, which is exclusive.
 fn exclusive_target(pin: Option<Slot>, lanes: &Lanes, client: &Client, router: &Router) -> Target {
     let first = first_of(client.inbox());
     let active = lanes.active().shard();
-    if first.kind == Kind::Own || router.is_unsharded() {
+    if first.kind == Kind::Proxy || router.is_unsharded() {
         return Target::Shard(active);
     }
     // Only the session that has numbered a write knows whether it was executed.
@@ -238,41 +243,43 @@ fn exclusive_target(pin: Option<Slot>, lanes: &Lanes, client: &Client, router: &
     if begins_change && let Some(down) = router.shards().find(|shard| shard.is_down()) {
         return if down.is_dead() { Target::Shard(down.id()) } else { Target::Wait };
     }
-    // Behind other requests, the context may be out of date. Then a wrong place only means that the
-    // request waits for them, or that a shard refuses it.
+    // Behind other requests, the context may be out of date. Then a wrong placement only means that
+    // the request waits for them, or that a shard refuses it.
     let transaction = transaction(lanes, client);
     let is_in_transaction = lanes.are_drained() && transaction.is_open();
-    let so_far = || transaction.slot(pin, &router.pins).map(Place::Slot);
-    let is_up = |place: &Place| match target_of(*place, active, router) {
+    let so_far = || transaction.slot(pin, &router.pins).map(Placement::Slot);
+    let is_up = |placement: &Placement| match target_of(*placement, active, router) {
         Target::Shard(id) => !router.shard(id).is_down(),
         Target::Wait | Target::Refuse => false,
     };
-    let place = match Place::of(first, pin) {
-        place if first.slot.is_some() => place,
-        place @ Place::Slot(_) if is_in_transaction => so_far().unwrap_or(place),
-        _ if is_in_transaction && matches!(first.kind, Kind::Exec { .. }) => so_far().unwrap_or(Place::Any),
-        _ if is_in_transaction => Place::Any,
-        Place::Ahead => {
-            let ahead = client.inbox().iter().take(LOOKAHEAD).find_map(|later| slot_of(&later.words, pin));
-            ahead.map(Place::Slot).or_else(so_far).filter(is_up).unwrap_or(Place::Any)
+    let placement = match Placement::of(first, pin) {
+        placement if first.slot.is_some() => placement,
+        placement @ Placement::Slot(_) if is_in_transaction => so_far().unwrap_or(placement),
+        _ if is_in_transaction && matches!(first.kind, Kind::Exec { .. }) => {
+            so_far().unwrap_or(Placement::Any)
         }
-        place => place,
+        _ if is_in_transaction => Placement::Any,
+        Placement::Ahead => {
+            let ahead = client.inbox().iter().take(LOOKAHEAD).find_map(|later| slot_of(&later.words, pin));
+            ahead.map(Placement::Slot).or_else(so_far).filter(is_up).unwrap_or(Placement::Any)
+        }
+        placement => placement,
     };
-    match target_of(place, active, router) {
+    match target_of(placement, active, router) {
         Target::Refuse if first.kind.blocks() => Target::Wait,
         target => target,
     }
 }
 
-/// Finds the shard for a place, given the shard of the active lane.
-fn target_of(place: Place, active: ShardId, router: &Router) -> Target {
-    match place {
-        Place::Slot(slot) => match router.owner(slot) {
+/// Finds the shard for a placement, given the shard of the active lane.
+fn target_of(placement: Placement, active: ShardId, router: &Router) -> Target {
+    match placement {
+        Placement::Slot(slot) => match router.owner(slot) {
             Some(owner) => Target::Shard(owner),
             None if router.refuses_unowned_slots() => Target::Refuse,
             None => Target::Wait,
         },
-        Place::Any if !router.shard(active).is_down() => Target::Shard(active),
+        Placement::Any if !router.shard(active).is_down() => Target::Shard(active),
         _ => Target::Shard(router.shards().find(|shard| !shard.is_down()).map_or(active, |shard| shard.id())),
     }
 }

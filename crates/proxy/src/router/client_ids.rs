@@ -19,7 +19,7 @@ use crate::sessions::RelayId;
 pub(crate) struct ClientIds {
     first: u64,
     /// Each client's latest link.
-    links: BTreeMap<RelayId, LinkPlace>,
+    links: BTreeMap<RelayId, LinkLocation>,
     /// The clients to which other clients of this proxy have redirected their invalidations.
     targets: BTreeMap<RelayId, Target>,
     pub(super) woken: Vec<RelayId>,
@@ -27,7 +27,7 @@ pub(crate) struct ClientIds {
 
 /// Identifies a link, and the server that it leads to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct LinkPlace {
+pub(crate) struct LinkLocation {
     pub(crate) id: u64,
     pub(crate) route: RouteId,
     pub(crate) member: u64,
@@ -61,7 +61,7 @@ impl ClientIds {
         Some(RelayId(id.checked_sub(self.first)?)).filter(|relay| self.links.contains_key(relay))
     }
 
-    pub(crate) fn on_link(&mut self, relay: RelayId, link: LinkPlace) {
+    pub(crate) fn on_link(&mut self, relay: RelayId, link: LinkLocation) {
         self.links.insert(relay, link);
         self.set_down(relay, true);
     }
@@ -103,7 +103,7 @@ impl ClientIds {
     }
 
     /// Returns the link on which a target is receiving invalidations, if it has one.
-    pub(crate) fn link_of(&self, target: RelayId) -> Option<LinkPlace> {
+    pub(crate) fn link_of(&self, target: RelayId) -> Option<LinkLocation> {
         if self.targets.get(&target)?.is_down { None } else { self.links.get(&target).copied() }
     }
 

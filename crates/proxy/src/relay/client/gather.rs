@@ -16,7 +16,7 @@ use crate::{
     Router,
     relay::{
         frames::is_error,
-        merge::{self, Piece},
+        merge::{self, PartialReply},
         request::{Kind, PendingRequest},
         words::is_word,
     },
@@ -42,9 +42,9 @@ pub(super) struct Gathered {
 
 #[derive(Debug, Default)]
 struct Visits {
-    pieces: Vec<Piece>,
+    partials: Vec<PartialReply>,
     /// Errors from unavailable shards that the request may skip.
-    skipped: Vec<Piece>,
+    skipped: Vec<PartialReply>,
     /// The connection state reported by the latest shard, applied once all shards have replied.
     state: Option<ReportedState>,
 }
@@ -57,7 +57,7 @@ impl Gather {
 
     /// Whether a request for all shards is past its first shard.
     pub(crate) fn has_visited(&self) -> bool {
-        self.0.as_ref().is_some_and(|visits| !visits.pieces.is_empty() || !visits.skipped.is_empty())
+        self.0.as_ref().is_some_and(|visits| !visits.partials.is_empty() || !visits.skipped.is_empty())
     }
 
     /// Records that a request for all shards has been assigned to a lane.
@@ -86,20 +86,20 @@ impl Gather {
         router: &mut Router,
     ) -> Option<Slot> {
         let slot = request.slot.unwrap_or_default();
-        let is_own = request.kind == Kind::Own;
+        let is_from_proxy = request.kind == Kind::Proxy;
         let (mut reply, last) = if request.has_range() { merge::open_range(&reply) } else { (reply, None) };
         if let Some(last) = last {
             router.on_last_slot(request.shard, last);
         }
         let owner = router.owner(slot).map(|id| router.shard(id));
-        let is_skipped = is_own
+        let is_skipped = is_from_proxy
             && matches!(request.policy, RequestPolicy::AllShards(Reach::Serving, _))
             && owner.is_some_and(|owner| owner.id() == request.shard && owner.is_down());
         // A server's own command has no range. It reaches all shards known after its reply.
         let mut next = last.unwrap_or(router.shard(request.shard).slots.last).next();
         match policy {
             _ if is_skipped => {}
-            _ if is_own => next = None,
+            _ if is_from_proxy => next = None,
             // After an error, a change goes on, so that its retry reaches the shards that lack it.
             ResponsePolicy::AllSucceeded | ResponsePolicy::OneSucceeded | ResponsePolicy::Killed => {}
             _ if is_error(&reply) => next = None,
@@ -111,12 +111,13 @@ impl Gather {
             _ => {}
         }
         reorder.add_partial(request.position, reply.len());
-        let piece = Piece { shard: owner.map_or(ShardId(slot), |owner| owner.id()), reply, is_own };
+        let partial =
+            PartialReply { shard: owner.map_or(ShardId(slot), |owner| owner.id()), reply, is_from_proxy };
         let visits = self.0.get_or_insert_default();
         if is_skipped {
-            visits.skipped.push(piece);
+            visits.skipped.push(partial);
         } else {
-            visits.pieces.push(piece);
+            visits.partials.push(partial);
         }
         next
     }
@@ -131,20 +132,20 @@ impl Gather {
     ) -> Gathered {
         let visits = self.0.take().expect("a request is visiting the shards");
         let reply = visits.combine(policy, &request.words, now);
-        let pieces = visits.pieces.iter().chain(&visits.skipped);
-        reorder.remove_partial(pieces.map(|piece| piece.reply.len()).sum());
-        let reached_only =
-            (!visits.skipped.is_empty()).then(|| visits.pieces.iter().map(|piece| piece.shard).collect());
+        let partials = visits.partials.iter().chain(&visits.skipped);
+        reorder.remove_partial(partials.map(|partial| partial.reply.len()).sum());
+        let reached_only = (!visits.skipped.is_empty())
+            .then(|| visits.partials.iter().map(|partial| partial.shard).collect());
         Gathered { reply, reached_only, state: visits.state }
     }
 }
 
 impl Visits {
     fn combine(&self, policy: ResponsePolicy, words: &[Bytes], now: Duration) -> Bytes {
-        let reply = match &self.pieces[..] {
+        let reply = match &self.partials[..] {
             [] => return self.skipped[0].reply.clone(),
             [only] => only.reply.clone(),
-            pieces => merge::combine(policy, pieces, words, now.subsec_micros() as usize),
+            partials => merge::combine(policy, partials, words, now.subsec_micros() as usize),
         };
         match self.skipped.first() {
             Some(skipped) if policy == ResponsePolicy::Info && merge::has_keyspace(&reply) => {

@@ -118,7 +118,7 @@ impl Intake {
             }
             Err(error) => {
                 lifecycle.close();
-                let mut request = PendingRequest::new(Vec::new(), Kind::Own, env.now);
+                let mut request = PendingRequest::new(Vec::new(), Kind::Proxy, env.now);
                 request.answer(format!("-ERR {error}\r\n").into());
                 request
             }
@@ -170,30 +170,30 @@ impl Intake {
         let mut mode = None;
         let mut reply = None;
         match (kind, words.len()) {
-            (Kind::OfServer, _) if is(0, "multi") => {
+            (Kind::ServerLocal, _) if is(0, "multi") => {
                 self.transaction_has_write.get_or_insert(false);
                 kind = Kind::Multi;
             }
-            (Kind::OfServer, _) if is(0, "exec") => {
+            (Kind::ServerLocal, _) if is(0, "exec") => {
                 kind = Kind::Exec { has_write: self.transaction_has_write.take() == Some(true) };
             }
-            (Kind::OfServer, _) if is(0, "discard") => self.transaction_has_write = None,
-            (Kind::OfServer, 1) if is(0, "reset") => {
+            (Kind::ServerLocal, _) if is(0, "discard") => self.transaction_has_write = None,
+            (Kind::ServerLocal, 1) if is(0, "reset") => {
                 self.transaction_has_write = None;
                 mode = Some(ReplyMode::On);
             }
-            (Kind::OfServer, _) if is(0, "quit") => {
+            (Kind::ServerLocal, _) if is(0, "quit") => {
                 lifecycle.close();
                 reply = Some(OK);
             }
-            (Kind::OfServer, 3)
+            (Kind::ServerLocal, 3)
                 if is(0, "client") && is(1, "reply") && self.transaction_has_write.is_none() =>
             {
                 let modes = [("on", ReplyMode::On), ("off", ReplyMode::Off), ("skip", ReplyMode::Skip)];
                 mode = modes.into_iter().find(|(name, _)| is(2, name)).map(|(_, mode)| mode);
                 reply = mode.map(|_| OK);
             }
-            (Kind::OfServer, _)
+            (Kind::ServerLocal, _)
                 if self.transaction_has_write.is_none()
                     && let Some(at) = redirect_at(&words) =>
             {

@@ -12,7 +12,7 @@ use std::mem;
 use crate::{
     RelayId,
     relay::context::Context,
-    router::{ClientIds, LinkPlace, RouteId, Shard},
+    router::{ClientIds, LinkLocation, RouteId, Shard},
 };
 
 /// A client's part in a `REDIRECT`. The router's [`ClientIds`] connect it with the other end.
@@ -28,7 +28,7 @@ pub(crate) struct Redirect {
 struct Source {
     target: RelayId,
     /// The target's link, to which the source's own link is tied. Without one, the source waits.
-    link: Option<LinkPlace>,
+    link: Option<LinkLocation>,
 }
 
 impl Redirect {

@@ -7,7 +7,7 @@ use pontoon_kv::registry::ResponsePolicy;
 
 use super::reorder::Reorder;
 use crate::relay::{
-    merge::{self, Piece},
+    merge::{self, PartialReply},
     request::{Kind, PendingRequest, Scope},
 };
 
@@ -25,7 +25,7 @@ struct Split {
     /// The positions of [`merge::split`].
     positions: Vec<usize>,
     writes: bool,
-    pieces: BTreeMap<u16, Piece>,
+    partials: BTreeMap<u16, PartialReply>,
 }
 
 impl Splits {
@@ -34,7 +34,7 @@ impl Splits {
         let PendingRequest { position, words, kind, received_at, wants_reply, .. } = command;
         let (parts, positions) = merge::split(&words);
         let split =
-            Split { policy, count: parts.len(), positions, writes: kind.writes(), pieces: BTreeMap::new() };
+            Split { policy, count: parts.len(), positions, writes: kind.writes(), partials: BTreeMap::new() };
         self.0.insert(position, split);
         let request = |(index, words)| PendingRequest {
             position,
@@ -55,13 +55,16 @@ impl Splits {
     ) -> Option<Bytes> {
         let split = self.0.get_mut(&part.position).expect("a part belongs to a command");
         reorder.add_partial(part.position, reply.len());
-        split.pieces.insert(index, Piece { shard: part.shard, reply, is_own: part.kind == Kind::Own });
-        if split.pieces.len() < split.count {
+        split.partials.insert(
+            index,
+            PartialReply { shard: part.shard, reply, is_from_proxy: part.kind == Kind::Proxy },
+        );
+        if split.partials.len() < split.count {
             return None;
         }
         let split = self.0.remove(&part.position)?;
-        let pieces: Vec<Piece> = split.pieces.into_values().collect();
-        reorder.remove_partial(pieces.iter().map(|piece| piece.reply.len()).sum());
-        Some(merge::join(split.policy, &pieces, &split.positions, split.writes))
+        let partials: Vec<PartialReply> = split.partials.into_values().collect();
+        reorder.remove_partial(partials.iter().map(|partial| partial.reply.len()).sum());
+        Some(merge::join(split.policy, &partials, &split.positions, split.writes))
     }
 }

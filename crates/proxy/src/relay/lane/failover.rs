@@ -196,7 +196,7 @@ impl Failover {
         let Some(state) = self.0.take() else { return };
         let Some(server) = link.server() else { return };
         match state.retry {
-            _ if kind == Kind::Own || kind.blocks() => {}
+            _ if kind == Kind::Proxy || kind.blocks() => {}
             Some(retry) if link.id() == Some(retry.link) => {
                 shard.on_retry_answered(retry.suspect, server, now - retry.sent_at, now);
                 link.stay_until(now + STAY_AFTER_RETRY);

@@ -180,7 +180,7 @@ impl Outbox {
             } else {
                 link.send(envelope, if request.is_cancelled() { &[] } else { &request.words });
             }
-            if request.kind.is_of_server() {
+            if request.kind.is_server_local() {
                 link.request_state();
             }
         }
