@@ -109,7 +109,7 @@ pub use machine::{
     shard_of,
     shards::{Origin, Shard, ShardServer},
     split::{Split, SplitRefusal, SplitStep},
-    step_limit::{CostlyFailure, CostlyFailure as Waste, FailureCause, FailureCause as WasteCause},
+    step_limit::{CostlyFailure, FailureCause},
     system::ClusterRecord,
     verify::{Findings, find_corruption, verify},
 };

@@ -12,7 +12,7 @@ use std::{
 };
 
 use pontoon_kv::{
-    Command, Database, FeatureLevel, Limits, Principal, Waste, WasteCause, registry::RUNS_SCRIPT,
+    Command, CostlyFailure, Database, FailureCause, FeatureLevel, Limits, Principal, registry::RUNS_SCRIPT,
 };
 
 use crate::{Config, Sender};
@@ -184,11 +184,12 @@ impl StepLimits {
     }
 
     /// Records the failure of a write, and returns the time at which its client may get the error.
-    pub(crate) fn on_failure(&mut self, write: Origin, Waste { steps, cause, .. }: Waste, now: u64) -> u64 {
+    pub(crate) fn on_failure(&mut self, write: Origin, failure: CostlyFailure, now: u64) -> u64 {
+        let CostlyFailure { steps, cause, .. } = failure;
         if self.limits.level == FeatureLevel::FIRST {
             return now;
         }
-        let is_throttled = cause == WasteCause::Throttled;
+        let is_throttled = cause == FailureCause::Throttled;
         let mut connection = self.connection(write.connection, now);
         match self.attempt(steps) {
             Attempt::Full => {
