@@ -139,11 +139,21 @@ impl Watch {
             Err(error) => Some(format!("server {id} at {address}: {error}")),
             Ok(status) if status.node_id != id => Some(another_answers(member, status.node_id)),
             Ok(status) => {
-                let lags = status.leader != health.leader || Some(status.applied_index) < self.committed;
-                ((self.goal)(health) && lags).then(|| format!("server {id} hasn't caught up"))
+                let lags = (self.goal)(health) && !has_caught_up(status, health, self.committed);
+                lags.then(|| format!("server {id} hasn't caught up"))
             }
         }
     }
+}
+
+/// Whether a server follows the verdict's leader and has applied the entry `committed`, according
+/// to both of them. Right after a quick restart, the leader still has the old process's vitals,
+/// which say nothing about the new process's links.
+fn has_caught_up(status: &ServerStatus, health: &Health, committed: Option<u64>) -> bool {
+    let mut reports = health.members.iter().filter(|member| member.id == status.node_id);
+    status.leader == health.leader
+        && Some(status.applied_index) >= committed
+        && reports.all(|report| report.applied_index >= committed)
 }
 
 pub fn has_no_address(id: u64) -> String {
@@ -155,4 +165,24 @@ pub fn another_answers(Member { id, client, .. }: &Member, found: u64) -> String
         "server {found} responded at {client}, the address of server {id}: unless it's replacing server \
          {id}, restart that server with a `listen` address that other machines can reach"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use pontoon_admin::MemberHealth;
+
+    use super::*;
+
+    #[test]
+    fn a_verdict_from_outdated_vitals_is_not_accepted() {
+        let status =
+            ServerStatus { node_id: 2, leader: Some(1), applied_index: 9, ..ServerStatus::default() };
+        let verdict = |applied_index| Health {
+            leader: Some(1),
+            members: vec![MemberHealth { id: 2, applied_index, ..MemberHealth::default() }],
+            ..Health::default()
+        };
+        assert!(!has_caught_up(&status, &verdict(Some(8)), Some(9)));
+        assert!(has_caught_up(&status, &verdict(Some(9)), Some(9)));
+    }
 }
