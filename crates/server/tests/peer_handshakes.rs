@@ -110,7 +110,9 @@ fn refused_by(records: &Arc<Members>, named: &str) -> bool {
     let one = Member::start(&settings[0]);
     one.peers.set_members(records);
     let two = Member::start(&settings[1]);
-    await_that(named, || log().contains(named));
+    // Member 1 logs the same reason, but possibly before member 2 has received it.
+    let is_refusal = |line: &str| line.contains("no connection to a member") && line.contains(named);
+    await_that(named, || log().lines().any(is_refusal));
     two.peers.send(GROUP, vec![message(MessageKind::Heartbeat, two.node, NodeId(1), 1)]);
     assert_eq!(one.messages(), vec![]);
     drop(one);
