@@ -55,7 +55,7 @@ const VALUES: [(&str, &str); 29] = [
     ("ACL SETUSER shop on >password ~cart:* +get", "ACL GETUSER shop"),
 ];
 
-/// Like [`VALUES`], for [`FeatureLevel::V0_2`].
+/// Like [`VALUES`], for [`FeatureLevel::SECOND`].
 const INDEXES: [(&str, &str); 9] = [
     ("JSON.SET document $ {\"a\":[1,2.5,null,\"text\"]}", "JSON.GET document"),
     ("HSET h:0 text running\tdogs tag a,b number 1.5 place 2,48 vector AAAABBBB", "EXISTS h:0"),
@@ -75,7 +75,7 @@ const INDEXES: [(&str, &str); 9] = [
     ("FT.ALIASADD alias documents", "FT.SEARCH alias @word:{text}"),
 ];
 
-/// Like [`VALUES`], for [`FeatureLevel::V0_3`].
+/// Like [`VALUES`], for [`FeatureLevel::THIRD`].
 const LEVEL_3: &[(&str, &str)] = &[
     ("BF.INSERT full CAPACITY 2 NONSCALING ITEMS a b", "BF.SCANDUMP full 0"),
     ("BF.ADD small item", "BF.SCANDUMP small 1"),
@@ -89,7 +89,7 @@ const LEVEL_3: &[(&str, &str)] = &[
 fn values(level: FeatureLevel) -> &'static [(&'static str, &'static str)] {
     match level {
         FeatureLevel::FIRST => &VALUES,
-        FeatureLevel::V0_2 => &INDEXES,
+        FeatureLevel::SECOND => &INDEXES,
         _ => LEVEL_3,
     }
 }
@@ -277,5 +277,5 @@ fn a_development_builds_data_moves_only_through_a_backup() {
     run(PONTOON, &["restore", "backup", "--data", "moved"], directory.path());
     let server = SingleServer::start(&directory.path().join("moved"), &[]);
     let expected = fs::read_to_string(directory.path().join("replies")).unwrap();
-    assert_eq!(replies(&server, FeatureLevel::V0_2), expected);
+    assert_eq!(replies(&server, FeatureLevel::SECOND), expected);
 }

@@ -22,7 +22,7 @@ use crate::{
 
 const NEW: &str = env!("CARGO_BIN_EXE_pontoon");
 /// The highest feature level of the previous release.
-const OLD_LEVEL: FeatureLevel = FeatureLevel::V0_2;
+const OLD_LEVEL: FeatureLevel = FeatureLevel::SECOND;
 /// Whether there is anything to finalize. If not, a rollback always remains possible.
 const HAS_NEW_LEVEL: bool = OLD_LEVEL.0 < Levels::KNOWN.highest.0;
 

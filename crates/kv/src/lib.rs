@@ -130,7 +130,7 @@ pub use redis::{
 pub use store::{
     Applied, ConfState, Reader, Store, StoreError, Wanted, WriteBatch,
     corruption::Corruption,
-    feature_level::{self, FeatureLevel, Levels, Revisions, UnknownLevel},
+    feature_level::{self, FeatureLevel, Levels, Prices, Revisions, UnknownLevel},
     layout,
     limits::{self, ClusterMode, LimitExceeded, Limits, Setting, SettingConflict, Unit},
     long_string::{CachedStrings, LongString},

@@ -193,7 +193,7 @@ fn below_level_3_a_filter_is_a_foreign_type() {
     newest.run("BF.ADD k a");
     let valid = newest.dump("k");
     let invalid = forge(&valid, |body| body[15] = 1);
-    let mut group = Group::at_level(FeatureLevel::V0_2);
+    let mut group = Group::at_level(FeatureLevel::SECOND);
     for payload in [&valid[..], &invalid] {
         assert_eq!(group.execute(restore("k", payload)), CommandError::new("ERR Bad data format").into());
     }

@@ -246,7 +246,7 @@ fn a_script_survives_a_refund_from_collectgarbage() {
 fn scripts_pay_for_reading_strings_from_level_2() {
     let script = eval("local s = (' '):rep(1e5) .. 1 for i = 1, 1000 do cjson.decode(s) end");
     let too_long = CommandError::SCRIPT_TOO_LONG.into();
-    for (level, reply) in [(FeatureLevel::FIRST, Reply::Nil), (FeatureLevel::V0_2, too_long)] {
+    for (level, reply) in [(FeatureLevel::FIRST, Reply::Nil), (FeatureLevel::SECOND, too_long)] {
         let mut group = Group::at_level(level);
         group.set_limits(FEW_STEPS);
         assert_eq!(group.execute(script.clone()), reply);

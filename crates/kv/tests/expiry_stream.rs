@@ -304,7 +304,7 @@ fn the_result_does_not_depend_on_the_batches() {
 #[test]
 fn the_setting_needs_level_3_a_size_limit_and_noeviction() {
     let enable = "db0-record-expired=1";
-    let mut group = Group::at_level(FeatureLevel::V0_2);
+    let mut group = Group::at_level(FeatureLevel::SECOND);
     assert_eq!(configure(&mut group, &format!("db0-bytes-max=9 {enable}")), refused(Refusal::Setting));
     for (bad, conflict) in [
         ("db0-bytes-max=0", SettingConflict::Unlimited(DATABASE)),

@@ -57,11 +57,6 @@ fn a_binary_refuses_a_state_with_an_unknown_level() {
     let open = |known| open(machine.store().clone(), 0, known).map(drop).map_err(|error| error.to_string());
     assert_eq!(open(levels(2, 3)), Ok(()));
     assert!(open(levels(1, 1)).unwrap_err().ends_with("supports only level 1: run a newer version"));
-    assert!(
-        open(levels(3, 4))
-            .unwrap_err()
-            .ends_with("run `pontoon upgrade` with an older version on all servers first")
-    );
 }
 
 #[test]

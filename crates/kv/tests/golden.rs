@@ -339,7 +339,7 @@ fn the_encoding_of_consistency_checks_is_frozen() {
 
 #[test]
 fn the_defaults_of_level_2_settings_are_frozen() {
-    let [old, mut added] = [FeatureLevel::FIRST, FeatureLevel::V0_2]
+    let [old, mut added] = [FeatureLevel::FIRST, FeatureLevel::SECOND]
         .map(|level| Group::at_level(level).machine.limits().settings());
     added.retain(|setting| !old.contains(setting));
     let mut expected = vec![(bytes("consistency-check-rate"), bytes("4194304"))];
@@ -359,7 +359,7 @@ fn assert_records(group: &Group, expected: &[(&str, &[&str])]) {
 
 #[test]
 fn the_index_record_encoding_is_frozen() {
-    let mut group = Group::at_level(FeatureLevel::V0_2);
+    let mut group = Group::at_level(FeatureLevel::SECOND);
     for line in ["FT.CREATE i SCHEMA t TEXT n NUMERIC", "HSET a t x n 1", "HSET b n x"] {
         group.run(line);
     }
@@ -394,7 +394,7 @@ fn the_index_record_encoding_is_frozen() {
 
 #[test]
 fn the_nested_json_encoding_is_frozen() {
-    let mut group = Group::at_level(FeatureLevel::V0_2);
+    let mut group = Group::at_level(FeatureLevel::SECOND);
     let text = format!(r#""{}""#, "x".repeat(1_500));
     group.execute(words(&["JSON.SET", "k", "$", &format!(r#"{{"a":1,"b":[{text},{text},{text}]}}"#)]));
     let head = [

@@ -1,8 +1,8 @@
-//! Replays the recorded log of each released feature level.
+//! Replays the recorded log of each frozen feature level.
 //!
 //! During a rolling upgrade, different releases apply the same entries, so they must agree on every
-//! reply, step count and stored byte. `replay/level-N` holds the results of the release that
-//! introduced level N. [`log`] describes the syntax, and `docs/formats.md` how to record a level.
+//! reply, step count and stored byte. `replay/level-N` holds the results of the build that
+//! froze level N. [`log`] describes the syntax, and `docs/formats.md` how to record a level.
 //!
 //! Keep this module compatible with earlier releases, because only they can add to their logs.
 
@@ -34,29 +34,25 @@ const COLUMNS: [&str; 4] = ["step count", "state hash", "entry encoding", "reply
 const REPORTED_FAILURES_MAX: usize = 10;
 
 #[test]
-fn released_levels_behave_as_recorded() {
+fn frozen_levels_behave_as_recorded() {
     let recording = env::var("PONTOON_RECORD_LEVEL").ok().map(|level| FeatureLevel(level.parse().unwrap()));
     if let Some(level) = recording {
-        assert_eq!(level, Levels::KNOWN.highest, "a level is recorded by the release that introduces it");
+        assert_eq!(level, Levels::KNOWN.highest, "a level is recorded by the build that freezes it");
         inherit_requests(level);
     }
-    for level in known_levels() {
+    for level in FeatureLevel::all() {
         let failures: Vec<String> =
             files(level).iter().flat_map(|path| replay(path, level, recording == Some(level))).collect();
         assert!(
             failures.is_empty(),
             "{}\n\nFailed sections: {}. Feature level {level} is frozen, because any difference makes \
              replicas diverge during a rolling upgrade. Don't edit the recorded results. Keep the old \
-             behavior at this level, and make your change depend on `Call::level`: see \
+             behavior at this level, and make your change depend on `Call::rules`: see \
              crates/kv/src/store/feature_level.rs.",
             failures[..failures.len().min(REPORTED_FAILURES_MAX)].join("\n\n"),
             failures.len(),
         );
     }
-}
-
-pub(crate) fn known_levels() -> impl Iterator<Item = FeatureLevel> {
-    (Levels::KNOWN.lowest.0..=Levels::KNOWN.highest.0).map(FeatureLevel)
 }
 
 /// The files of a level's log, which are independent of each other.

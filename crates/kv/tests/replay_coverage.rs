@@ -10,7 +10,7 @@ use pontoon_kv::{
 use crate::{
     common::*,
     replay::{
-        files, known_levels,
+        files,
         log::{Line, Parser},
     },
 };
@@ -34,11 +34,19 @@ const LUA_FUNCTIONS: &str = "#!lua name=functions
     end)";
 
 #[test]
-fn every_released_level_has_a_recorded_log() {
+fn the_frozen_levels_are_those_with_a_recorded_log() {
+    // Counting the logs on disk makes this fail if a level is removed from the table.
+    let recorded = (1..).map(FeatureLevel).take_while(|level| !files(*level).is_empty());
+    let frozen = FeatureLevel::all().filter(|level| level.rules().is_frozen);
+    assert_eq!(Vec::from_iter(frozen), Vec::from_iter(recorded), "see docs/formats.md");
+}
+
+#[test]
+fn only_the_newest_level_of_an_unreleased_version_is_open() {
     let newest_version = include_str!("../../../CHANGELOG.md").lines().find(|line| line.starts_with("## "));
     let is_release = !newest_version.unwrap().contains("unreleased");
-    for level in known_levels().filter(|level| is_release || *level < Levels::KNOWN.highest) {
-        assert!(!files(level).is_empty(), "level {level} is released: record it as in docs/formats.md");
+    for level in FeatureLevel::all().filter(|level| is_release || *level < Levels::KNOWN.highest) {
+        assert!(level.rules().is_frozen, "freeze level {level}, as described in docs/formats.md");
     }
 }
 
@@ -94,14 +102,14 @@ fn a_recorded_log_calls_every_lua_function() {
 #[expect(clippy::disallowed_methods, reason = "reads the recorded logs")]
 fn logs() -> impl Iterator<Item = (FeatureLevel, String)> {
     let read = |level| files(level).iter().map(|path| fs::read_to_string(path).unwrap()).collect::<String>();
-    known_levels().map(move |level| (level, read(level))).filter(|(_, log)| !log.is_empty())
+    FeatureLevel::all().map(move |level| (level, read(level))).filter(|(_, log)| !log.is_empty())
 }
 
 #[track_caller]
 fn assert_none_missing(level: FeatureLevel, missing: &[&str]) {
     assert!(
         missing.is_empty(),
-        "the log of feature level {level} never uses {missing:?}. If the level is released, these belong in \
+        "the log of feature level {level} never uses {missing:?}. If the level is frozen, these belong in \
          a later one. Otherwise, add requests to the log and record them as in docs/formats.md"
     );
 }

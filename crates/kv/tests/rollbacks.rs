@@ -252,11 +252,11 @@ fn other_errors_and_level_1_keep_the_rest_of_the_request() {
     for (level, line) in [
         (FeatureLevel::FIRST, "SETRANGE s 100000000 v"),
         (FeatureLevel::FIRST, &format!("KEYS {}", long(4_097))),
-        (FeatureLevel::V0_2, "INCR k"),
-        (FeatureLevel::V0_2, "FT.CREATE i SCHEMA s GEOSHAPE"),
-        (FeatureLevel::V0_2, r#"JSON.DEL k '$[?(@ =~ "(")]'"#),
-        (FeatureLevel::V0_2, r#"EVAL "redis.call('UNKNOWN')" 0"#),
-        (FeatureLevel::V0_2, &format!("EVAL \"return {{err = '{}'}}\" 0", CommandError::KEY_TOO_LARGE)),
+        (FeatureLevel::SECOND, "INCR k"),
+        (FeatureLevel::SECOND, "FT.CREATE i SCHEMA s GEOSHAPE"),
+        (FeatureLevel::SECOND, r#"JSON.DEL k '$[?(@ =~ "(")]'"#),
+        (FeatureLevel::SECOND, r#"EVAL "redis.call('UNKNOWN')" 0"#),
+        (FeatureLevel::SECOND, &format!("EVAL \"return {{err = '{}'}}\" 0", CommandError::KEY_TOO_LARGE)),
     ] {
         for request in requests(line) {
             let mut group = prepare(Group::at_level(level), &["SET old 1", r#"JSON.SET k $ '["a"]'"#]);

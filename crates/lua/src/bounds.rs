@@ -17,14 +17,15 @@ pub struct Bounds {
     pub metering: Metering,
 }
 
-/// The rules for charging a script, named after the feature level that introduced them.
+/// The rules for charging a script, which the cluster's feature level chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Metering {
-    /// The rules of version 0.1.0, which replicas need in order to agree with that version. Some
-    /// work is free and some memory is checked too late, so a script can far exceed its limits.
-    Level1,
+    /// The rules that the oldest logs are replayed with. Some work is free and some memory is
+    /// checked too late, so a script can far exceed its limits. Scripts can observe the layout of
+    /// the libraries, so `cjson` also lacks its later additions.
+    Loose,
     /// Input is charged as it's read, and memory is admitted before it's allocated.
-    Level2,
+    Strict,
 }
 
 impl Default for Bounds {
@@ -33,7 +34,7 @@ impl Default for Bounds {
             cost_max: 100_000_000,
             heap_bytes_max: 64 << 20,
             block_bytes_max: (16 << 20) + (64 << 10),
-            metering: Metering::Level2,
+            metering: Metering::Strict,
         }
     }
 }

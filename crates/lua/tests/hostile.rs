@@ -10,7 +10,7 @@ const BOUNDS: Bounds = Bounds {
     cost_max: 100_000_000,
     heap_bytes_max: 16 << 20,
     block_bytes_max: 4 << 20,
-    metering: Metering::Level2,
+    metering: Metering::Strict,
 };
 
 const COST: &[&str] = &[

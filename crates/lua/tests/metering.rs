@@ -28,7 +28,7 @@ const RATIO_MAX: f64 = 25.0;
 fn library_functions_pay_for_their_time_and_memory() {
     for_seeds(0..short_or_long(1, 10), |seed| {
         let (mut lua, mut rng) = (Interpreter::new(), Rng::new(seed));
-        let mut meter = Meter::new(Metering::Level2);
+        let mut meter = Meter::new(Metering::Strict);
         for function in functions(&mut lua) {
             for (number, call) in calls(&mut lua, &function, &mut rng).into_iter().enumerate() {
                 // The short form only samples the calls that are less likely to fail a check.
@@ -56,7 +56,7 @@ fn library_functions_pay_for_their_time_and_memory() {
 
 #[test]
 fn operations_pay_for_their_time_and_memory() {
-    let mut meter = Meter::new(Metering::Level2);
+    let mut meter = Meter::new(Metering::Strict);
     for [_, setup, operation] in operations() {
         meter.check(setup, operation, &[1, 2, 3, 5, 8]);
     }
@@ -84,7 +84,7 @@ fn level_1_keeps_its_costs() {
     for [cost, setup, operation] in operations().filter(|[cost, ..]| *cost != "-") {
         let text = script(1000, setup, operation);
         // The script's cached image from another level must not be used.
-        for metering in [Metering::Level2, Metering::Level1] {
+        for metering in [Metering::Strict, Metering::Loose] {
             let _ = run(&mut lua, &text, Bounds { metering, ..Bounds::default() }, &mut Probe::new(u64::MAX));
         }
         assert_eq!(lua.cost().to_string(), cost, "{setup} | {operation}");
@@ -93,7 +93,7 @@ fn level_1_keeps_its_costs() {
 
 #[test]
 fn the_checks_find_the_defects_of_level_1() {
-    let mut meter = Meter::new(Metering::Level1);
+    let mut meter = Meter::new(Metering::Loose);
     meter.check("local a = long' ':rep(5)", "pcall(cjson.decode, a)", &[]);
     assert_eq!(meter.problems.len(), 1);
     meter.check(
@@ -108,7 +108,7 @@ fn the_checks_find_the_defects_of_level_1() {
 #[test]
 fn the_budget_can_end_while_lua_reports_an_error() {
     let mut lua = Interpreter::new();
-    for metering in [Metering::Level1, Metering::Level2] {
+    for metering in [Metering::Loose, Metering::Strict] {
         for text in [
             "local function f() if not coroutine.resume(coroutine.create(f)) then redis.call('start') end end f()",
             "xpcall(error, error) redis.call('start')",

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Change, Command, FeatureLevel, Levels, Proposal, Refusal, Setting,
+    Change, Command, FeatureLevel, Proposal, Refusal, Setting,
     acl::{UserChange, rule_level},
     registry::Categories,
 };
@@ -48,7 +48,7 @@ pub fn needed_level(proposal: &Proposal) -> FeatureLevel {
             write_id: _,
             command,
         } => {
-            let limit_level = if step_limit.is_some() { FeatureLevel::V0_2 } else { FeatureLevel::FIRST };
+            let limit_level = if step_limit.is_some() { FeatureLevel::SECOND } else { FeatureLevel::FIRST };
             command_level(command).max(limit_level)
         }
         Proposal::Admin { call: _, change } => change_level(change),
@@ -85,7 +85,7 @@ fn change_level(change: &Change) -> FeatureLevel {
             }
             UserChange::Delete { names: _ } => FeatureLevel::FIRST,
         },
-        Change::Check(_) => FeatureLevel::V0_2,
+        Change::Check(_) => FeatureLevel::SECOND,
     }
 }
 
@@ -93,8 +93,7 @@ fn change_level(change: &Change) -> FeatureLevel {
 fn category_level(rule: &Bytes) -> FeatureLevel {
     let [b'+' | b'-', b'@', name @ ..] = &rule[..] else { return FeatureLevel::FIRST };
     let Some(category) = Categories::find(name) else { return FeatureLevel::FIRST };
-    let mut levels = (FeatureLevel::FIRST.0..=Levels::KNOWN.highest.0).map(FeatureLevel);
-    levels
+    FeatureLevel::all()
         .find(|level| Categories::at_level(*level).contains(category))
         .expect("some level has each category")
 }

@@ -91,7 +91,7 @@ fn a_members_own_change_of_a_later_level_is_dropped() {
 fn the_gate_opens_as_soon_as_the_raise_is_applied() {
     for request in requests_of_level_2() {
         for mut member in members_at(FeatureLevel::FIRST) {
-            set_level(&mut member, FeatureLevel::V0_2);
+            set_level(&mut member, FeatureLevel::SECOND);
             member.request(1, request.clone());
             assert!(has_proposed(&mut member), "{request:?}");
         }
@@ -101,7 +101,7 @@ fn the_gate_opens_as_soon_as_the_raise_is_applied() {
 #[test]
 fn the_gate_admits_what_the_first_level_has() {
     let set = Change::Set { settings: vec![setting("db0-bytes-max", "0")] };
-    for change in [set, user_with("+@read"), Change::RaiseLevel { level: FeatureLevel::V0_2 }] {
+    for change in [set, user_with("+@read"), Change::RaiseLevel { level: FeatureLevel::SECOND }] {
         for mut member in members_at(FeatureLevel::FIRST) {
             member.request(1, Request::Change(change.clone()));
             assert!(has_proposed(&mut member), "{change:?}");

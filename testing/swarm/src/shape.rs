@@ -127,7 +127,7 @@ impl Shape {
         types.truncate(*rng.pick(&[1, 1, 1, 2, 3, 19]));
         if target != Target::Redis && seed % 7 == 3 {
             types[0] = JSON;
-        } else if target != Target::Redis && seed % 11 == 5 && level_of(seed, target) >= FeatureLevel::V0_3 {
+        } else if target != Target::Redis && seed % 11 == 5 && level_of(seed, target).rules().bloom_filters {
             types[0] = BLOOM;
         }
         types.sort_unstable();
@@ -206,7 +206,7 @@ impl Shape {
     fn with_expiry_streams(mut self, rng: &mut Rng) -> Shape {
         // With a lower limit, a short string can be sparse, and the model doesn't know if it is.
         let has_inline_strings = self.limits.value_bytes_max as usize > CHUNK_BYTES;
-        if self.level() < FeatureLevel::V0_3 || !has_inline_strings || rng.chance(0.6) {
+        if !self.level().includes(FeatureLevel::THIRD) || !has_inline_strings || rng.chance(0.6) {
             return self;
         }
         for database in Database::all().take(rng.within((1, 3)) as usize) {
@@ -324,7 +324,7 @@ impl Shape {
         let has_documents = self.types.contains(&"hashes") || self.types.contains(&JSON);
         has_documents
             && matches!(self.target, Target::Machine | Target::Simulator)
-            && self.level() >= FeatureLevel::V0_2
+            && self.level().includes(FeatureLevel::SECOND)
             && !self.seed.is_multiple_of(3)
     }
 

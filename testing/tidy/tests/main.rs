@@ -4,5 +4,6 @@ mod dependencies;
 mod error_codes;
 mod files;
 mod layers;
+mod levels;
 mod modules;
 mod targets;

@@ -67,7 +67,7 @@ const fn bloom(
     effect: Effect,
     run: Function,
 ) -> Spec {
-    spec(number, name, arity, class, FIRST, effect, run).since(FeatureLevel::V0_3)
+    spec(number, name, arity, class, FIRST, effect, run).since(FeatureLevel::THIRD)
 }
 
 /// Maximum size of a chunk in the reply to `BF.SCANDUMP`.

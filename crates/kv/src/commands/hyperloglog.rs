@@ -85,7 +85,7 @@ fn raise_in_place(
     elements: &[Bytes],
 ) -> Result<Option<Spans>, Failure> {
     let may_be_dense = matches!(value, Some(Stored::Chunked(chunked)) if chunked.len == DENSE_BYTES as u64);
-    if !may_be_dense || call.has_first_prices() {
+    if !may_be_dense || !call.prices().accesses_parts_of_strings {
         return Ok(None);
     }
     call.spend_on_elements(PLACE_ELEMENTS * elements.len() as u64)?;
@@ -121,12 +121,12 @@ fn count(call: &mut Call, value: &Stored) -> Result<u64, Failure> {
     if let Some(estimate) = kept_estimate(&text)? {
         return Ok(estimate);
     }
-    if call.has_first_prices() {
-        // Level 1 pays for loading the key a second time.
+    if call.prices().accesses_parts_of_strings {
+        call.spend(REGISTERS_STEPS)?;
+    } else {
+        // These prices include loading the key a second time.
         call.peek(&call.args()[0])?;
         load(call, Some(value))?;
-    } else {
-        call.spend(REGISTERS_STEPS)?;
     }
     Ok(estimate_encoded(&text)?)
 }
@@ -171,7 +171,7 @@ fn load(call: &mut Call, value: Option<&Stored>) -> Result<Option<Sketch>, Failu
 
 /// Reads a whole HyperLogLog. A long string of another kind is refused by its header.
 fn read(call: &mut Call, value: &Stored) -> Result<Bytes, Failure> {
-    if value.len() > DENSE_BYTES as u64 && !call.has_first_prices() {
+    if value.len() > DENSE_BYTES as u64 && call.prices().accesses_parts_of_strings {
         is_dense(&call.read(value, HEADER)?, value.len() as usize)?;
     }
     call.read(value, 0..value.len())

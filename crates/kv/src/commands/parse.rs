@@ -29,7 +29,8 @@ impl Command {
         database: Database,
         words: &[Bytes],
     ) -> Result<Command, CommandError> {
-        let spec = words.first().and_then(|name| registry::find(name)).filter(|spec| spec.since <= level);
+        let spec =
+            words.first().and_then(|name| registry::find(name)).filter(|spec| level.includes(spec.since));
         Command::new_at_level(level, spec.ok_or(CommandError::NOT_ON_DATA)?, database, &words[1..])
     }
 

@@ -228,7 +228,7 @@ impl Data<'_, '_, '_> {
             (spec, Some(name)) if !spec.subcommands().is_empty() => spec.subcommand(name)?,
             (spec, _) => spec,
         };
-        (spec.since <= self.call.level()).then_some(spec)
+        self.call.level().includes(spec.since).then_some(spec)
     }
 
     fn parse(&mut self, words: &[&[u8]]) -> Result<Command, CommandError> {
@@ -255,7 +255,7 @@ impl Data<'_, '_, '_> {
         let command = Command::new(spec, self.database, &args)?;
         // A script never waits, but the timeout must be valid.
         if spec.has(BLOCKING) && !matches!(spec.keys, Keys::Streams) {
-            if self.call.level() > crate::FeatureLevel::FIRST {
+            if self.call.prices().charges_floats {
                 self.checking_cost +=
                     args.iter().map(|arg| rounding_steps(arg)).sum::<u64>() * budget::COST_PER_STEP;
             }

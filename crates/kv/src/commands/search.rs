@@ -79,7 +79,7 @@ pub(crate) const SPECS: &[Spec] = &[
 
 const fn command(number: u16, name: &'static str, arity: i32, class: Class, function: Function) -> Spec {
     let class = class.and(USES_INDEXES).of(Categories::SEARCH);
-    spec(number, name, arity, class, Keys::Any, Inspects, function).since(FeatureLevel::V0_2)
+    spec(number, name, arity, class, Keys::Any, Inspects, function).since(FeatureLevel::SECOND)
 }
 
 // Libraries compare these texts with those of RediSearch, which has no codes and varies the case.

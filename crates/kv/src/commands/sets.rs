@@ -275,7 +275,7 @@ fn combine(call: &mut Call, how: Combine, keys: &[Bytes], visit: Visit) -> Resul
         // Sets in hash order are merged, if there is memory for one leaf of each.
         let cursor_bytes = others.len() * (size_of::<Cursor>() + TREE_PAGE_BYTES_MAX);
         let merges = set.is_sorted()
-            && !call.has_first_prices()
+            && call.prices().merges_sets
             && call.check_memory(memory_bytes + cursor_bytes).is_ok();
         let mut cursors = vec![Cursor::default(); if merges { others.len() } else { 0 }];
         let mut positions = Upcoming::open_ended(call, 0..if others.is_empty() { 0 } else { set.len() });

@@ -29,11 +29,12 @@ impl Spans {
         min_len: u64,
         is_sparse: bool,
     ) -> Result<Spans, Failure> {
+        let is_whole = !call.prices().accesses_parts_of_strings;
         parts.sort_unstable_by_key(|part| part.start);
         parts.dedup_by(|later, earlier| {
             let joins = match is_sparse {
                 true => later.start <= earlier.end,
-                false => later.start < earlier.end.next_multiple_of(CHUNK) || call.has_first_prices(),
+                false => later.start < earlier.end.next_multiple_of(CHUNK) || is_whole,
             };
             if joins {
                 earlier.end = earlier.end.max(later.end);
@@ -70,7 +71,8 @@ impl Spans {
 
     /// The offsets and bytes to write back.
     pub(super) fn into_patches(self, call: &Call) -> Vec<(u64, Bytes)> {
-        let is_written = |span: &Span| span.has_changed || call.has_first_prices() && !span.text.is_empty();
+        let is_whole = !call.prices().accesses_parts_of_strings;
+        let is_written = |span: &Span| span.has_changed || is_whole && !span.text.is_empty();
         self.0.into_iter().filter(is_written).map(|span| (span.start, span.text.into())).collect()
     }
 }

@@ -4,7 +4,7 @@
 use bytes::BufMut;
 
 use crate::{
-    Database, DecodeError, EvictionPolicy, FeatureLevel, Limits, Reader, StoreError,
+    Database, DecodeError, EvictionPolicy, Limits, Reader, StoreError,
     codec::{Decoder, Encoding, put_varint},
     data::record::{Head, Stored, Value},
     store::layout::{COUNTS, SYSTEM, corrupt},
@@ -72,7 +72,7 @@ impl Counts {
         let cannot_evict = quota.policy == EvictionPolicy::Volatile
             && (1..=self.unevictable_bytes()).contains(&quota.bytes_max);
         self.bytes >= quota.full_bytes(drains)
-            || cannot_evict && !drains && limits.level >= FeatureLevel::V0_2
+            || cannot_evict && !drains && limits.level.rules().counts_unevictable_bytes
     }
 
     pub(crate) fn subtract(&mut self, other: Counts) {

@@ -45,7 +45,10 @@ use crate::{
         record::{Head, Stored},
     },
     redis::argv::Options,
-    store::layout::{CHUNK_BYTES, ValueId},
+    store::{
+        feature_level::Rules,
+        layout::{CHUNK_BYTES, ValueId},
+    },
 };
 
 /// The execution context of a command: its arguments and the state that it reads and changes.
@@ -253,7 +256,12 @@ impl<'a, 's> Call<'a, 's> {
 
     /// Whether a command's error also undoes the script and the transaction around it.
     pub(crate) fn is_aborted_by(&self, error: &CommandError) -> bool {
-        error.is_over_limit() && self.level() > FeatureLevel::FIRST
+        error.is_over_limit() && self.rules().limits_undo_requests
+    }
+
+    #[inline]
+    pub(crate) fn rules(&self) -> &'static Rules {
+        self.level().rules()
     }
 
     pub(crate) fn level(&self) -> FeatureLevel {

@@ -337,7 +337,7 @@ impl Command {
         let keys_max = match stores {
             true => limits.key_bytes_max,
             // An import runs this check in the state machine.
-            false if limits.level < FeatureLevel::V0_2 => Limits::LARGEST.key_bytes_max,
+            false if !limits.level.rules().checks_stored_sizes => Limits::LARGEST.key_bytes_max,
             false => limits.argument_bytes_max(),
         };
         let others_max = match stores {

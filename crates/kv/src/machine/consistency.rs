@@ -21,8 +21,8 @@ use bytes::Bytes;
 pub use self::mismatch::{Mismatch, Reference};
 use super::split;
 use crate::{
-    ClusterTime, ConfState, Database, DecodeError, Encoding, FeatureLevel, Index, Members, NodeId, Outcome,
-    Reader, Refusal, Reply, StoreError,
+    ClusterTime, ConfState, Database, DecodeError, Encoding, Index, Members, NodeId, Outcome, Reader,
+    Refusal, Reply, StoreError,
     data::{counts::Counts, overlay::Overlay},
     store::{
         layout::{CONSISTENCY, SYSTEM, corrupt, system_key},
@@ -195,7 +195,7 @@ impl Members {
     }
 
     pub(super) fn check(&mut self, step: &Step, membership: &ConfState, state: &mut Overlay<'_>) -> Outcome {
-        if self.limits.level < FeatureLevel::V0_2 {
+        if !self.limits.level.rules().consistency_check {
             return Outcome::Refused(Refusal::NotUpgraded);
         }
         let mut check =

@@ -11,33 +11,28 @@
 //! new level if it adds a command or a setting, or if it changes any result, record or log entry,
 //! even to fix a bug:
 //!
-//! - Raise `highest` in [`Levels::KNOWN`], and add the level to `REVISIONS`.
+//! - Add a row to the table of [`Rules`], unless the newest level is still open.
 //! - Name the level in each new command ([`Spec::since`](crate::exec::spec::Spec::since)) and
 //!   setting ([`Setting::since`](crate::Setting::since)). Servers refuse both below that level.
 //! - Name the level of each new kind of proposal in `crates/replica/src/gate.rs`, which keeps it
 //!   out of the log below that level. The state machine must refuse it too.
-//! - For a new option or a changed result, check `Call::level`. Below the new level, the function
-//!   must behave exactly as before.
+//! - For a new option or a changed result, add a field to [`Rules`] or [`Prices`], and ask for it
+//!   through `Call::rules`. Without it, the function must behave exactly as before.
 //! - Write a new version of a record only from the new level on. Keep the code that reads the old
 //!   version.
 //!
-//! `tests/replay.rs` fails if a released level's replies, step counts or state change.
+//! `tests/replay.rs` fails if a frozen level's replies, step counts or state change.
+
+mod rules;
 
 use std::fmt;
 
+use self::rules::LEVELS;
+pub use self::rules::{Prices, Rules};
 use crate::{
     DecodeError,
     codec::{Decoder, Encoding, put_varint},
 };
-
-/// The revision of each level from 2 on. Until a level is released, raise its revision whenever a
-/// write's result or step count changes. The revision of a released level never changes.
-const REVISIONS: &[u32] = &[
-    4, // Level 2
-    1, // Level 3
-];
-
-const _: () = assert!(REVISIONS.len() as u32 + 1 == Levels::KNOWN.highest.0, "a level has no revision");
 
 /// A version of the commands and formats that a cluster may use, counted from 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -47,11 +42,41 @@ impl FeatureLevel {
     /// Level 1, the lowest level.
     pub const FIRST: FeatureLevel = FeatureLevel(1);
 
-    /// Level 2, from version 0.2.0: search indexes, new prices and the additions of Redis 8.10.
-    pub const V0_2: FeatureLevel = FeatureLevel(2);
+    /// Level 2.
+    pub const SECOND: FeatureLevel = FeatureLevel(2);
 
-    /// Level 3, from version 0.3.0.
-    pub const V0_3: FeatureLevel = FeatureLevel(3);
+    /// Level 3.
+    pub const THIRD: FeatureLevel = FeatureLevel(3);
+
+    /// Level 4.
+    pub const FOURTH: FeatureLevel = FeatureLevel(4);
+
+    /// Returns the levels that this binary supports, in ascending order.
+    pub fn all() -> impl Iterator<Item = FeatureLevel> {
+        (FeatureLevel::FIRST.0..=Levels::KNOWN.highest.0).map(FeatureLevel)
+    }
+
+    /// Returns the lowest level that has a behavior.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no level has it.
+    pub fn first_with(has: impl Fn(&Rules) -> bool) -> FeatureLevel {
+        FeatureLevel::all().find(|level| has(level.rules())).expect("some level has each behavior")
+    }
+
+    /// Returns the level's row in the table. A level that this binary doesn't know, such as that of
+    /// a newer cluster, gets the nearest row.
+    #[inline]
+    pub fn rules(self) -> &'static Rules {
+        LEVELS.get((self.0 as usize).saturating_sub(1)).unwrap_or(&LEVELS[LEVELS.len() - 1])
+    }
+
+    /// Whether this level has the commands and settings that level `since` introduced.
+    #[inline]
+    pub fn includes(self, since: FeatureLevel) -> bool {
+        since <= self
+    }
 
     /// The level after this one.
     pub fn next(self) -> FeatureLevel {
@@ -74,7 +99,7 @@ impl fmt::Display for FeatureLevel {
 /// The inclusive range of feature levels that a binary supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Levels {
-    /// The oldest supported level.
+    /// The oldest supported level, which is level 1 in every release.
     pub lowest: FeatureLevel,
     /// The newest supported level.
     pub highest: FeatureLevel,
@@ -83,8 +108,8 @@ pub struct Levels {
 /// The error returned when a binary doesn't support its cluster's feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster has feature level {level}, but this binary supports only {}: run {}",
-    self.supported(), self.advice()
+    "the cluster has feature level {level}, but this binary supports only {}: run a newer version",
+    self.supported()
 )]
 pub struct UnknownLevel {
     /// The cluster's level.
@@ -95,7 +120,8 @@ pub struct UnknownLevel {
 
 impl Levels {
     /// The levels that this binary supports.
-    pub const KNOWN: Levels = Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel::V0_3 };
+    pub const KNOWN: Levels =
+        Levels { lowest: FeatureLevel::FIRST, highest: FeatureLevel(LEVELS.len() as u32) };
 
     /// Checks that a binary with these levels can use a state at `level`.
     ///
@@ -123,18 +149,11 @@ impl UnknownLevel {
         let Levels { lowest, highest } = self.known;
         if lowest == highest { format!("level {lowest}") } else { format!("levels {lowest} to {highest}") }
     }
-
-    fn advice(&self) -> &'static str {
-        match self.level > self.known.highest {
-            true => "a newer version",
-            false => "`pontoon upgrade` with an older version on all servers first",
-        }
-    }
 }
 
 /// A binary's revision of each feature level, starting with level 2. Level 1 has no revisions.
 ///
-/// Development builds may execute an unreleased level differently. Data directories, archives and
+/// Development builds may execute an open level differently. Data directories, archives and
 /// peer handshakes therefore carry these revisions, and a build refuses those that differ at the
 /// cluster's current level. Backups have no log, so they can move between revisions.
 ///
@@ -146,7 +165,7 @@ pub struct Revisions(pub Vec<u32>);
 impl Revisions {
     /// Returns the revisions of this binary.
     pub fn known() -> Revisions {
-        Revisions(REVISIONS.to_vec())
+        Revisions(LEVELS.iter().filter_map(|rules| rules.revision).collect())
     }
 
     /// Parses the text form. Returns `None` if it's empty or malformed.
@@ -156,7 +175,7 @@ impl Revisions {
 
     /// Returns the revision of `level`, or `None` for level 1 and for unsupported levels.
     pub fn of(&self, level: FeatureLevel) -> Option<u32> {
-        self.0.get(level.0.checked_sub(FeatureLevel::V0_2.0)? as usize).copied()
+        self.0.get(level.0.checked_sub(FeatureLevel::SECOND.0)? as usize).copied()
     }
 
     /// Whether both binaries support `level`, but may execute it differently.

@@ -158,7 +158,7 @@ const EVICTION: Setting = Setting {
 
 const READS: Setting = Setting {
     unit: Unit::Reads,
-    since: FeatureLevel::V0_2,
+    since: FeatureLevel::SECOND,
     help: "Whether a quorum confirms each read. With `local`, a server answers a proxy's plain reads on its \
            own, so they can miss about a second of writes from outside that proxy. Use it for caches, \
            never for locks or sessions.",
@@ -167,7 +167,7 @@ const READS: Setting = Setting {
 
 const RECORD: Setting = Setting {
     unit: Unit::Switch,
-    since: FeatureLevel::V0_3,
+    since: FeatureLevel::THIRD,
     help: "Whether each key that expires is appended to the database's stream `__expired__`, exactly once. \
            This requires a size limit and `noeviction`, and in `cluster-mode strict`, a pinned database.",
     ..BYTES_MAX
@@ -390,14 +390,14 @@ impl Limits {
     /// The name and decimal value of each setting at this feature level, for
     /// [`Change::Set`](crate::Change).
     pub fn settings(&self) -> Vec<(Bytes, Bytes)> {
-        let known = Setting::ALL.into_iter().filter(|setting| setting.since <= self.level);
+        let known = Setting::ALL.into_iter().filter(|setting| self.level.includes(setting.since));
         known.map(|setting| (setting.name.into(), self.get(setting).to_string().into())).collect()
     }
 
     /// The limits with one setting changed. None: there is no such setting, or it can't have this
     /// value.
     pub(crate) fn with(self, name: &[u8], text: &[u8]) -> Option<Limits> {
-        let setting = Setting::find(name).filter(|setting| setting.since <= self.level)?;
+        let setting = Setting::find(name).filter(|setting| self.level.includes(setting.since))?;
         let value: u64 = std::str::from_utf8(text).ok()?.parse().ok()?;
         // Each value has only one text: `08` isn't valid.
         self.with_value(setting, value).filter(|_| value.to_string().as_bytes() == text)
@@ -434,7 +434,7 @@ impl Limits {
     ///
     /// Returns an error if the cluster's feature level is lower.
     pub fn check_level(&self, name: &'static str, since: FeatureLevel) -> Result<(), LimitExceeded> {
-        match since <= self.level {
+        match self.level.includes(since) {
             true => Ok(()),
             false => Err(LimitExceeded::Level { name, since, level: self.level }),
         }

@@ -28,7 +28,7 @@ pub struct Interpreter {
     /// Lua's memory with all libraries, before any script is loaded.
     empty: Image,
     /// Like `empty`, with only the functions of feature level 1.
-    empty_at_level_1: Image,
+    empty_if_loose: Image,
     scripts: SourceMap<Compiled>,
     libraries: SourceMap<Compiled>,
     compiled_bytes: usize,
@@ -109,9 +109,9 @@ impl Interpreter {
         let run = Box::new(Run::new());
         let opened = CallState::open(&run).expect("the libraries fit the default bounds");
         let state = opened.frame.state;
-        let empty_at_level_1 = opened.save().expect("Lua without a script is small");
+        let empty_if_loose = opened.save().expect("Lua without a script is small");
         drop(opened);
-        let mut opened = CallState::restore(&run, state, &empty_at_level_1);
+        let mut opened = CallState::restore(&run, state, &empty_if_loose);
         opened.add_level_2().expect("the libraries fit the default bounds");
         let empty = opened.save().expect("Lua without a script is small");
         drop(opened);
@@ -119,7 +119,7 @@ impl Interpreter {
             run,
             state,
             empty,
-            empty_at_level_1,
+            empty_if_loose,
             scripts: SourceMap::new(),
             libraries: SourceMap::new(),
             compiled_bytes: 0,
@@ -253,7 +253,7 @@ impl Interpreter {
         let compiled = match cache.get(text) {
             Some(compiled) if fits(&compiled.image) => compiled,
             _ => {
-                let empty = if self.run.is_strict() { &self.empty } else { &self.empty_at_level_1 };
+                let empty = if self.run.is_strict() { &self.empty } else { &self.empty_if_loose };
                 let mut state = CallState::restore(&self.run, self.state, empty);
                 let functions = load_source(&mut state, kind, text)?;
                 let Some(image) = state.save().filter(fits) else {

@@ -66,7 +66,7 @@ pub(super) struct CallState<'a> {
 impl<'a> CallState<'a> {
     pub(super) fn open(run: &'a Run) -> Result<CallState<'a>, Error> {
         // Scripts can observe this image's layout, so later levels only add to a copy of it.
-        run.begin(Bounds { metering: Metering::Level1, ..Bounds::default() });
+        run.begin(Bounds { metering: Metering::Loose, ..Bounds::default() });
         // The allocator grants every request while this is set, so no call here fails.
         run.grants_all.set(true);
         // SAFETY: the interpreter keeps the run as long as the state.

@@ -1,6 +1,6 @@
 //! Paces the [consistency check](pontoon_kv::consistency) on the leader.
 
-use pontoon_kv::{Change, ClusterTime, FeatureLevel, consistency::Step};
+use pontoon_kv::{Change, ClusterTime, consistency::Step};
 
 use super::Replica;
 use crate::config::CHECK_RANGE_BYTES;
@@ -63,7 +63,7 @@ impl Replica {
         let check = &self.members.consistency;
         let slack_ms = OVERDUE_CHECKS * self.config.member_check_ticks * self.config.tick_ms;
         let uptime_ms = self.now * self.config.tick_ms;
-        if limits.level < FeatureLevel::V0_2 || limits.check_rate == 0 || uptime_ms < slack_ms {
+        if !limits.level.rules().consistency_check || limits.check_rate == 0 || uptime_ms < slack_ms {
             return false;
         }
         let age_ms = |time: ClusterTime| self.clock.now().0.saturating_sub(time.0);

@@ -1,9 +1,7 @@
 //! The life of a client request: it's queued, proposed to the leader's log, and answered once the
 //! state machine has executed it.
 
-use pontoon_kv::{
-    Command, FeatureLevel, Guard, Index, Outcome, Proposal, Refusal, SessionKind, WaitKey, WriteKind,
-};
+use pontoon_kv::{Command, Guard, Index, Outcome, Proposal, Refusal, SessionKind, WaitKey, WriteKind};
 use raft::eraftpb;
 
 use super::{Replica, withdrawals::is_report};
@@ -165,7 +163,7 @@ impl Replica {
             return;
         }
         let idle_ticks_max = self.members.limits.session_ttl_ms / 3 / self.config.tick_ms.max(1);
-        let disks_full = self.members.limits.level >= FeatureLevel::V0_2 && self.is_cluster_full();
+        let disks_full = self.members.limits.level.rules().search && self.is_cluster_full();
         self.requests.maintain_session(self.now, idle_ticks_max, disks_full);
     }
 

@@ -186,7 +186,7 @@ impl StepLimits {
     /// Records the failure of a write, and returns the time at which its client may get the error.
     pub(crate) fn on_failure(&mut self, write: Origin, failure: CostlyFailure, now: u64) -> u64 {
         let CostlyFailure { steps, cause, .. } = failure;
-        if self.limits.level == FeatureLevel::FIRST {
+        if !self.limits.level.rules().step_limits {
             return now;
         }
         let is_throttled = cause == FailureCause::Throttled;

@@ -4,7 +4,7 @@ use pontoon_admin::{
     Consistency, CrossSlot, DatabaseStatus, Eviction, ExpiryStream, Member, MemberRole, Role, Schedule,
     ServerStatus, Split, SplitPhase, Upgrade,
 };
-use pontoon_kv::{ClusterMode, ConfState, Database, EvictionPolicy, FeatureLevel, MemberPurpose, NodeId};
+use pontoon_kv::{ClusterMode, ConfState, Database, EvictionPolicy, MemberPurpose, NodeId};
 
 use crate::{core::CoreHandle, settings::Settings};
 
@@ -127,7 +127,7 @@ pub(crate) fn consistency(core: &CoreHandle) -> Option<Consistency> {
     let pass = records.consistency.last_pass.as_ref();
     let is_member = |node: &NodeId| records.get(*node).is_some();
     let mismatch = records.mismatch().unwrap_or_default();
-    (records.limits.level >= FeatureLevel::V0_2).then(|| Consistency {
+    records.limits.level.rules().consistency_check.then(|| Consistency {
         schedule: match records.limits.check_rate {
             0 => Schedule::Off,
             _ if core.status().replica.is_check_overdue => Schedule::Overdue,

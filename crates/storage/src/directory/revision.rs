@@ -43,7 +43,7 @@ impl DataDirectory {
 pub(crate) fn check(path: &Path, own: &Revisions, level: FeatureLevel) -> Result<(), DirectoryError> {
     let marks = marks(path)?;
     let agree = !marks.is_empty() && marks.iter().all(|(_, found)| found.of(level) == own.of(level));
-    match level == FeatureLevel::FIRST || agree {
+    match level.rules().revision.is_none() || agree {
         true => Ok(()),
         false => Err(DirectoryError::OtherRevision { path: path.to_owned(), level }),
     }

@@ -4,7 +4,7 @@
 //! No other client uses its keys, so each reply must match a single state machine that executes
 //! each command once, whatever fails in the cluster meanwhile.
 
-use pontoon_kv::{ClusterMode, Command, FeatureLevel, Limits, Reply};
+use pontoon_kv::{ClusterMode, Command, Limits, Reply};
 use pontoon_swarm::{Run, Shape, Target, exceeds_limit};
 
 use super::{World, faults::LOW_VALUE_LIMITS};
@@ -52,8 +52,8 @@ impl World {
     }
 
     pub(super) fn send_swarm_request(&mut self, id: ClientId) {
-        let has_search = self.groups.iter().all(|group| group.members.limits.level >= FeatureLevel::V0_2);
-        let has_bloom = self.groups.iter().all(|group| group.members.limits.level >= FeatureLevel::V0_3);
+        let has_search = self.groups.iter().all(|group| group.members.limits.level.rules().search);
+        let has_bloom = self.groups.iter().all(|group| group.members.limits.level.rules().bloom_filters);
         let Some(swarm) = self.clients[id].swarm.as_mut().filter(|swarm| !swarm.reference.is_over()) else {
             return;
         };

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::{BAD_FORMAT, BAD_PAYLOAD, streams::StreamRestorer};
 use crate::{
-    Call, CommandError, Failure, FeatureLevel, ValueType,
+    Call, CommandError, Failure, ValueType,
     data::collection::{BloomFilter, Collection, HashBuilder, Kind, ListBuilder, SortedSet, TableBuilder},
     exec::call::Origin,
     redis::rdb::{self, Input, Malformed, Part, Version},
@@ -32,8 +32,8 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
     pub(super) fn restore(mut self) -> Result<Restored, Failure> {
         let value_type = self.byte()?;
         let version = self.version;
-        if self.call.level() < FeatureLevel::V0_2 {
-            // At level 1, only type 22 depends on the version.
+        if !self.call.rules().redis_8_10 {
+            // Only type 22 depends on the version.
             return self.read(value_type, if value_type == 22 { version } else { Version::REDIS_8_8 });
         }
         match self.read(value_type, version) {
@@ -76,7 +76,7 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
                     sorted_set.get_or_insert_default().push((member, score));
                 }
                 Part::Stream(part) => stream.get_or_insert_default().add(call, part)?,
-                Part::Bloom(header, layers) if call.level() >= FeatureLevel::V0_3 => {
+                Part::Bloom(header, layers) if call.rules().bloom_filters => {
                     let starts: Vec<_> = header.ranges().map(|range| range.start).collect();
                     let mut filter = BloomFilter::new(header);
                     for (start, bytes) in starts.into_iter().zip(layers) {
@@ -84,7 +84,7 @@ impl<'c, 'a, 's> Payload<'c, 'a, 's> {
                     }
                     whole = Some(Restored::Collection(filter.close()));
                 }
-                Part::Unusable(ValueType::Bloom, description) if call.level() >= FeatureLevel::V0_3 => {
+                Part::Unusable(ValueType::Bloom, description) if call.rules().bloom_filters => {
                     return Err(
                         CommandError::from(format!("{BAD_FORMAT}: the payload is {description}")).into()
                     );

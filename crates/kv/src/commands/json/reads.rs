@@ -7,7 +7,7 @@ use pontoon_lua::REPLY_DEPTH_MAX;
 
 use super::{EXPECTED_STRING, NO_ARRAY, NO_KEY};
 use crate::{
-    Call, CommandError, Failure, FeatureLevel, FixedLimit, Reply,
+    Call, CommandError, Failure, FixedLimit, Reply,
     data::{
         collection::{Document, Kind},
         record::Value,
@@ -129,7 +129,7 @@ pub(super) fn arrindex(call: &mut Call) -> Result<Reply, Failure> {
     };
     let only = Some((Type::Array, EXPECTED_ARRAY));
     let range = |len| positions(&(start.min(len as i64 - 1)..if end == 0 { i64::MAX } else { end }), len);
-    let need = if call.level() > FeatureLevel::FIRST { Need::Children(&range) } else { ALL_CHILDREN };
+    let need = if call.rules().nested_json { Need::Children(&range) } else { ALL_CHILDREN };
     let rules = Rules { only, no_key: Err(NO_PATH), legacy_no_key: Err(NO_PATH), need, ..USUAL };
     describe(call, call.args(), rules, &|meter, node| {
         let range = range(node.len());

@@ -17,13 +17,13 @@ const MOVES: Class = POPS.and(DENYOOM);
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(182, "lmovem", -5, MOVES, FIRST_TWO, Moves(BY_FUNCTION), lmovem)
-        .since(FeatureLevel::V0_2)
+        .since(FeatureLevel::SECOND)
         .changes(INSERTS)
         .returns(|args| Move::parse(args, &args[4..]).map_or(1, Move::len_max))
         .takes("<source> <destination> LEFT|RIGHT LEFT|RIGHT [COUNT|EXACTLY <count> OBO|BULK]")
         .summary("Moves several elements from an end of a list to an end of another"),
     spec(183, "blmovem", -6, MOVES, FIRST_TWO, Moves(BY_FUNCTION), blmovem)
-        .since(FeatureLevel::V0_2)
+        .since(FeatureLevel::SECOND)
         .blocks(block)
         .changes(INSERTS)
         .returns(|args| Move::parse(args, &args[5..]).map_or(1, Move::len_max))
@@ -33,7 +33,7 @@ pub(crate) const SPECS: &[Spec] = &[
 ];
 
 const LBATCHES: Spec = spec(184, "lbatches", 3, READS.and(INTERNAL).and(FAST), FIRST, Inspects, lbatches)
-    .since(FeatureLevel::V0_2)
+    .since(FeatureLevel::SECOND)
     .summary("Returns how many full batches of a given size a list has");
 
 /// The arguments `LEFT|RIGHT LEFT|RIGHT [COUNT|EXACTLY count OBO|BULK]`.

@@ -1,9 +1,9 @@
 //! Charges a script's CPU time and heap to the same budget as the commands it calls.
 
 use bytes::Bytes;
-use pontoon_lua::{Bound, Bounds, Metering, Usage};
+use pontoon_lua::{Bound, Bounds, Usage};
 
-use crate::{Call, CommandError, Failure, FeatureLevel, FixedLimit};
+use crate::{Call, CommandError, Failure, FixedLimit};
 
 /// Interpreter cost units per step.
 pub(super) const COST_PER_STEP: u64 = 80;
@@ -42,7 +42,7 @@ impl Account {
 
     /// Waives the price of compiling `source` if the request has already paid it.
     pub(super) fn on_loaded(&mut self, call: &mut Call, source: &Bytes, reusable_cost: u64) {
-        if call.level() > FeatureLevel::FIRST
+        if call.prices().compiles_once_per_request
             && reusable_cost >= DISCOUNT_STEPS_MIN * COST_PER_STEP
             && let Some(sources) = call.sources()
         {
@@ -93,7 +93,7 @@ pub(super) fn bounds(call: &Call) -> Bounds {
         cost_max: (step_limit.unwrap_or(steps_max).min(steps_max) + 2) * COST_PER_STEP,
         heap_bytes_max: if call.is_in_log() { call.memory_bytes_max() } else { share_bytes },
         block_bytes_max: share_bytes.max(call.value_bytes_max() + (64 << 10)),
-        metering: if call.level() == FeatureLevel::FIRST { Metering::Level1 } else { Metering::Level2 },
+        metering: call.rules().metering,
     }
 }
 

@@ -3,7 +3,7 @@
 use pontoon_lua::{Protocol, Value};
 
 use super::text_of;
-use crate::{Call, Failure, FeatureLevel, Reply};
+use crate::{Call, Failure, Reply};
 
 /// Converts a script's result, and reserves room for it in the reply.
 pub(super) fn reply(call: &mut Call, value: Value) -> Result<Reply, Failure> {
@@ -28,7 +28,7 @@ fn admit_texts(call: &mut Call, value: &Value, total_bytes: &mut usize) -> Resul
             });
             let bytes: usize = lengths.sum();
             *total_bytes += bytes;
-            if call.level() > FeatureLevel::FIRST {
+            if call.prices().charges_repaired_text {
                 call.hold(bytes)?;
             }
             Ok(call.check_reply_room(*total_bytes)?)

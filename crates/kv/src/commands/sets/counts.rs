@@ -18,11 +18,11 @@ use crate::{
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(209, "sunioncard", -3, READS, Keys::Counted(1), Reads, |call| count(call, Combine::Union))
-        .since(FeatureLevel::V0_2)
+        .since(FeatureLevel::SECOND)
         .takes("<numkeys> <key>... [APPROX] [LIMIT <limit>]")
         .summary("Counts the members in the union of sets"),
     spec(210, "sdiffcard", -3, READS, Keys::Counted(1), Reads, |call| count(call, Combine::Difference))
-        .since(FeatureLevel::V0_2)
+        .since(FeatureLevel::SECOND)
         .takes("<numkeys> <key>... [LIMIT <limit>]")
         .summary("Counts the members of the first set that the others lack"),
 ];

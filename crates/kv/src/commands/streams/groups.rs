@@ -247,7 +247,7 @@ fn summary(call: &mut Call, stream: &Stream, group: &Group) -> Result<Reply, Fai
         busy.push((name, count));
         Ok(())
     };
-    if call.has_first_prices() {
+    if !call.prices().skips_idle_consumers {
         stream.visit_consumers(call, group, &mut |call, consumer| {
             let count = stream.count_pending(call, group, Some(consumer.number))?;
             if count > 0 { add(call, consumer.name, count) } else { Ok(()) }

@@ -57,10 +57,10 @@ impl<'a> ReadArguments<'a> {
                     let count = u64::try_from(options.integer()?).unwrap_or(0);
                     count_max = if count == 0 { u64::MAX } else { count };
                 }
-                ("maxcount", 1..) if level >= FeatureLevel::V0_2 => {
+                ("maxcount", 1..) if level.rules().redis_8_10 => {
                     totals.count_max = Some(positive("MAXCOUNT", options.integer()?)?);
                 }
-                ("maxsize", 1..) if level >= FeatureLevel::V0_2 => {
+                ("maxsize", 1..) if level.rules().redis_8_10 => {
                     totals.bytes_max = Some(positive("MAXSIZE", options.integer()?)?);
                 }
                 (name @ "group", 2..) | (name @ "claim", 1..) | (name @ "noack", _) if !has_group => {

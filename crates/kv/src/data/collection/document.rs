@@ -40,8 +40,8 @@ pub(crate) struct Layout {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Style {
-    /// Splits only the root, with the page sizes and prices of level 1.
-    Level1,
+    /// Splits only the root, into small pages, and at the prices that go with them.
+    Narrow,
     /// Splits only the root, which takes the least space.
     Flat,
     /// Splits at any depth, and indexes the names of members.
@@ -72,7 +72,7 @@ struct Ancestor {
 
 impl Document {
     pub(crate) fn open(collection: &Collection, layout: Layout) -> Result<Document, Failure> {
-        let current = Stored::open(&collection.root, &collection.rest, layout.style != Style::Level1)?;
+        let current = Stored::open(&collection.root, &collection.rest, layout.style != Style::Narrow)?;
         Ok(Document { layout, pages: collection.pages, current, ancestors: Vec::new() })
     }
 

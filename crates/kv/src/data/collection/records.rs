@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 
-use crate::{ClusterTime, CommandError, Failure, Reader, StoreError, store::layout::ValueId};
+use crate::{ClusterTime, CommandError, Failure, Prices, Reader, StoreError, store::layout::ValueId};
 
 /// Room that a copy of a page has for growing, in bytes.
 pub(crate) const GROWTH_BYTES: usize = 256;
@@ -55,9 +55,9 @@ pub(crate) trait Records {
     /// Counts the work of looking at elements that are in memory.
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure>;
 
-    /// Whether the work has to take exactly the steps of feature level 1.
-    fn has_first_prices(&self) -> bool {
-        false
+    /// What the work costs.
+    fn prices(&self) -> &'static Prices {
+        Prices::NEWEST
     }
 
     /// Counts the work of hashing a member.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Overlay, Savepoint, batch::Change};
 use crate::{
-    ClusterTime, Database, Encoding, FeatureLevel, StoreError, Touch,
+    ClusterTime, Database, Encoding, StoreError, Touch,
     data::{
         counts::{Counts, key_bytes},
         index::ChangeKind,
@@ -227,7 +227,7 @@ impl Overlay<'_> {
     ) -> Result<(), StoreError> {
         let mut counts = self.counts(database)?;
         change(&mut counts);
-        if self.level < FeatureLevel::V0_2 {
+        if !self.level.rules().counts_unevictable_bytes {
             counts.persistent_bytes = 0;
         }
         // An empty database has no record, so it also forgets any bytes of corrupt keys. Indexes

@@ -4,7 +4,7 @@
 //! save work. Level 1 has only those checks, and some commands lack them.
 
 use crate::{
-    CommandError, FeatureLevel, Limits,
+    CommandError, Limits,
     store::layout::{RECORD_BYTES_MAX, STORE_KEY_BYTES_MAX},
 };
 
@@ -35,6 +35,6 @@ impl Sizes {
         } else {
             return None;
         };
-        (limits.level >= FeatureLevel::V0_2).then_some(error)
+        limits.level.rules().checks_stored_sizes.then_some(error)
     }
 }

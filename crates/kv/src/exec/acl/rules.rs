@@ -270,7 +270,7 @@ impl User {
     /// Refuses a user with a rule or a category that doesn't exist at this level, because an
     /// older binary couldn't load the user's record.
     pub(crate) fn check_level(&self, level: FeatureLevel) -> Result<(), RuleError> {
-        if self.database_rule().is_some_and(|rule| level < rule_level(&rule)) {
+        if self.database_rule().is_some_and(|rule| !level.includes(rule_level(&rule))) {
             return Err(RuleError::Syntax);
         }
         let is_known = |rule: &CommandRule| match rule.commands {
@@ -336,7 +336,7 @@ impl User {
 /// Returns the feature level that introduced a rule's syntax. Below it, the rule is a syntax error.
 pub fn rule_level(rule: &[u8]) -> FeatureLevel {
     match RULE_BYTES.contains(&rule.len()) && Databases::parse(rule).is_some() {
-        true => FeatureLevel::V0_2,
+        true => FeatureLevel::first_with(|rules| rules.database_users),
         false => FeatureLevel::FIRST,
     }
 }

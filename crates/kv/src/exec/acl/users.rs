@@ -204,7 +204,7 @@ impl Users {
             CommandError::from(format!("ERR Error in ACL SETUSER modifier '{rule}': {error}"))
         };
         for rule in rules {
-            if level < rule_level(rule) {
+            if !level.includes(rule_level(rule)) {
                 return Err(refuse(rule, RuleError::Syntax));
             }
             // Check the size after each rule, because the next rule is compared with all earlier

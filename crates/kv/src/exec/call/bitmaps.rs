@@ -30,7 +30,7 @@ impl Call<'_, '_> {
             return bitmap.visit(self, part, visit);
         }
         // The pieces grow, so that a search which ends early reads little.
-        let mut piece_bytes = if self.has_first_prices() { value.len() } else { CHUNK };
+        let mut piece_bytes = if self.prices().accesses_parts_of_strings { CHUNK } else { value.len() };
         let mut start = part.start;
         loop {
             let end = part.end.min(start / CHUNK * CHUNK + piece_bytes);

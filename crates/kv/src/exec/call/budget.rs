@@ -15,16 +15,11 @@ use std::mem;
 
 use super::{Call, SlotUse, SpaceUse, State};
 use crate::{
-    CommandError, Database, Failure, Limit, Lookups, Reply,
+    CommandError, Database, Failure, Limit, Lookups, Prices, Reply,
     data::usage::{BYTES_PER_ELEMENT, ELEMENTS_PER_STEP},
     redis::slot::ScanPosition,
 };
 
-/// Number of bytes of a key or member that a command can hash in one step. On a CPU without SHA
-/// instructions, SHA-256 takes about 6 µs for them.
-const HASHED_BYTES_PER_STEP: usize = 1024;
-/// The frozen value of [`HASHED_BYTES_PER_STEP`] at feature level 1.
-const FIRST_HASHED_BYTES_PER_STEP: usize = 4096;
 /// Total size of the records that a reply may reference as slices. Beyond this, it copies.
 const SHARED_BYTES_MAX: usize = 4 << 20;
 /// Number of steps between two calls of [`Reader::on_progress`](crate::Reader::on_progress).
@@ -157,10 +152,10 @@ impl Call<'_, '_> {
         self.check_budget()
     }
 
-    /// Whether the command has to take exactly the steps of feature level 1, and so can't skip any
-    /// of that level's work. A read outside the log always can.
-    pub(crate) fn has_first_prices(&self) -> bool {
-        self.level() == crate::FeatureLevel::FIRST && self.is_in_log()
+    /// What the command's work costs. Only in the log does that depend on the feature level.
+    #[inline]
+    pub(crate) fn prices(&self) -> &'static Prices {
+        if self.is_in_log() { &self.rules().prices } else { Prices::NEWEST }
     }
 
     /// Returns steps that the command has [spent](Call::spend) to a write's budget.
@@ -197,11 +192,11 @@ impl Call<'_, '_> {
 
     /// Counts the work of hashing a key or a member. A command may hash a long one many times.
     pub(crate) fn spend_on_hash(&mut self, hashed: &[u8]) -> Result<(), Failure> {
-        if hashed.len() < HASHED_BYTES_PER_STEP {
+        // Most keys are short, and no level hashes fewer bytes per step than the newest.
+        if hashed.len() < Prices::NEWEST.hashed_bytes_per_step {
             return Ok(());
         }
-        let bytes = if self.has_first_prices() { FIRST_HASHED_BYTES_PER_STEP } else { HASHED_BYTES_PER_STEP };
-        match hashed.len() / bytes {
+        match hashed.len() / self.prices().hashed_bytes_per_step {
             0 => Ok(()),
             steps => self.spend(steps as u64),
         }
@@ -211,7 +206,7 @@ impl Call<'_, '_> {
     #[inline]
     pub(crate) fn spend_on_floats(&mut self, text: &[u8]) -> Result<(), Failure> {
         match pontoon_resp::rounding_steps(text) {
-            steps @ 1.. if self.level() > crate::FeatureLevel::FIRST => self.spend(steps),
+            steps @ 1.. if self.prices().charges_floats => self.spend(steps),
             _ => Ok(()),
         }
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Call, OpenKey, State};
 use crate::{
-    ClusterTime, CommandError, Failure, Reader, Reply, StoreError,
+    ClusterTime, CommandError, Failure, Prices, Reader, Reply, StoreError,
     data::{
         collection::{Collection, Kind, Paged, Record, Records, fetch_page},
         expiry::PART_STEPS_PER_KEY,
@@ -261,8 +261,8 @@ impl Records for Call<'_, '_> {
         self.log().entry.new_value_id()
     }
 
-    fn has_first_prices(&self) -> bool {
-        Call::has_first_prices(self)
+    fn prices(&self) -> &'static Prices {
+        Call::prices(self)
     }
 
     fn spend_on_elements(&mut self, elements: u64) -> Result<(), Failure> {

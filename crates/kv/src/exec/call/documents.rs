@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::Call;
 use crate::{
-    Failure, FeatureLevel,
+    Failure,
     data::{
         collection::{Collection, Document, Kind, Layout, Style},
         counts::Counts,
@@ -70,7 +70,7 @@ impl Call<'_, '_> {
         let layout = self.layout();
         let bytes = text_bytes as u64 * GROWTH_MAX;
         match origin {
-            _ if layout.style == Style::Level1 => store(self, layout),
+            _ if layout.style == Style::Narrow => store(self, layout),
             Origin::Usual if self.has_room_for(bytes)? => store(self, layout),
             Origin::Unsplit if self.may_convert(bytes)? => self.convert(bytes, |call| store(call, layout)),
             _ => store(self, Layout { style: Style::Flat, ..layout }),
@@ -82,7 +82,7 @@ impl Call<'_, '_> {
         while document.depth() > 0 {
             document.leave(self)?;
         }
-        if document.lacks_index() && document.layout().style != Style::Level1 {
+        if document.lacks_index() && document.layout().style != Style::Narrow {
             let members = document.len() as u64;
             let bytes = members * INDEX_BYTES + document.bytes().min(members * ENTRY_BYTES);
             if self.may_convert(bytes)? {
@@ -93,7 +93,7 @@ impl Call<'_, '_> {
     }
 
     fn layout(&self) -> Layout {
-        let style = if self.level() > FeatureLevel::FIRST { Style::Nested } else { Style::Level1 };
+        let style = if self.rules().nested_json { Style::Nested } else { Style::Narrow };
         #[cfg(feature = "fuzz")]
         if let Some((database, text_bytes_max)) = SPLIT_THRESHOLD.get()
             && database == self.database()

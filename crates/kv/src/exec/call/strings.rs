@@ -40,7 +40,7 @@ impl Call<'_, '_> {
         let bytes = part.end - part.start;
         let copying = COPY_STEPS_PER_CHUNK * bytes / CHUNK;
         self.spend(match value {
-            _ if self.has_first_prices() => bytes / CHUNK,
+            _ if !self.prices().charges_chunk_lookups => bytes / CHUNK,
             Stored::Inline(_) => bytes / CHUNK,
             Stored::Chunked(_) => copying + part.end.div_ceil(CHUNK) - part.start / CHUNK,
             // Its pages are counted as they are read.

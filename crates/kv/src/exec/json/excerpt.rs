@@ -129,7 +129,7 @@ impl Excerpt {
     /// Whether to build the container anew instead of splicing it, given its new size.
     fn is_worth_rebuilding(&self, removed: &[&[u8]], added: &[&[u8]], len: usize, text_bytes: usize) -> bool {
         let layout = self.place.document.layout();
-        if layout.style == Style::Level1 {
+        if layout.style == Style::Narrow {
             return added.len() * CHANGE_COST >= len;
         }
         // An array loses a range of elements at once, but an index loses its names one by one.

@@ -43,7 +43,7 @@ impl Place {
         path: &Path,
         need: Need,
     ) -> Result<Place, Failure> {
-        let is_nested = document.layout().style != Style::Level1;
+        let is_nested = document.layout().style != Style::Narrow;
         let (selection, detail) = loop {
             let all = Selection::Range(0..document.len());
             if document.len() == 0 || path.root_operands > 0 {
@@ -78,7 +78,7 @@ impl Place {
     /// change it without an excerpt, except at level 1, whose prices include the excerpt.
     pub(crate) fn target(&self, path: &Path) -> Option<Type> {
         let is_target =
-            self.document.depth() == path.steps.len() && self.document.layout().style != Style::Level1;
+            self.document.depth() == path.steps.len() && self.document.layout().style != Style::Narrow;
         if is_target { self.document.container() } else { None }
     }
 }
@@ -87,7 +87,7 @@ impl Place {
 /// that takes reading all of them.
 fn select(meter: &mut Meter, document: &Document, step: &Step) -> Result<Option<Selection>, Failure> {
     let len = document.len();
-    let is_nested = document.layout().style != Style::Level1;
+    let is_nested = document.layout().style != Style::Narrow;
     let mut found: Vec<usize> = Vec::new();
     match step {
         Step::Indexes(_) | Step::Slice(..) if is_nested && document.container() == Some(Type::Object) => {}

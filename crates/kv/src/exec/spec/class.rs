@@ -153,8 +153,8 @@ impl Categories {
     /// The categories that exist at a feature level.
     pub fn at_level(level: FeatureLevel) -> Categories {
         let mut categories = Categories::all();
-        categories.set(Categories::SEARCH, level >= FeatureLevel::V0_2);
-        categories.set(Categories::BLOOM, level >= FeatureLevel::V0_3);
+        categories.set(Categories::SEARCH, level.rules().search);
+        categories.set(Categories::BLOOM, level.rules().bloom_filters);
         categories
     }
 

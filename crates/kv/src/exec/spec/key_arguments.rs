@@ -75,7 +75,7 @@ impl Spec {
     /// binary can't find its keys, so the state machine must not check them either.
     #[inline]
     pub(crate) fn hides_keys(&self, level: FeatureLevel, args: &[Bytes]) -> bool {
-        level < FeatureLevel::V0_2
+        !level.rules().redis_8_10
             && matches!(self.keys, Keys::Streams)
             && ["maxcount", "maxsize"].iter().any(|name| option_of_read(args, name).is_some())
     }

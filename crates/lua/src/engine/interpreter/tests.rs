@@ -72,7 +72,7 @@ fn the_collection_after_loading_does_not_stop_a_function() {
     let text = b"#!lua name=library
         do local names = {} for i = 1, 2000 do names[i] = 'field' .. i end end
         redis.register_function('main', function() return 1 end)";
-    for metering in [Metering::Level1, Metering::Level2] {
+    for metering in [Metering::Loose, Metering::Strict] {
         let mut warm = Interpreter::new();
         let ample = Bounds { metering, ..Bounds::default() };
         let expected = call(&mut warm, text, &[], ample);
@@ -98,7 +98,7 @@ fn a_full_cache_keeps_the_sources_that_are_in_use() {
 fn warm_and_cold_interpreters_agree() {
     for_seeds(0..short_or_long(12, 300), |seed| {
         let rng = &mut Rng::new(seed);
-        let metering = *rng.pick(&[Metering::Level1, Metering::Level2]);
+        let metering = *rng.pick(&[Metering::Loose, Metering::Strict]);
         let heap_bytes_max = *rng.pick(&[400_000, 64 << 20]);
         let bounds = Bounds { metering, heap_bytes_max, ..Bounds::default() };
         let mut sources: Vec<_> = (0..=rng.below(3)).map(|_| draw_source(rng)).collect();

@@ -1,5 +1,5 @@
-//! The charges and checks that [`Metering::Level2`] adds. At level 1, they have no effect and
-//! never fail, so both levels share one set of libraries.
+//! The charges and checks that [`Metering::Strict`] adds. With loose metering, they have no effect
+//! and never fail, so both kinds share one set of libraries.
 
 use std::borrow::Cow;
 
@@ -22,9 +22,8 @@ const QUOTED_BYTES_MAX: usize = 1024;
 const FRACTION_COST: usize = 30;
 
 impl Run {
-    /// Whether the run has feature level 2 or later.
     pub(crate) fn is_strict(&self) -> bool {
-        self.bounds.get().metering != Metering::Level1
+        self.bounds.get().metering == Metering::Strict
     }
 
     pub(super) fn begin_metering(&self) {
@@ -33,12 +32,12 @@ impl Run {
         self.unguarded_bytes_max.set(if self.is_strict() { bytes_max } else { usize::MAX });
     }
 
-    /// Charges for work that is free at level 1.
+    /// Charges for work that is free with loose metering.
     pub(crate) fn surcharge(&self, cost: usize) -> Result<(), Stopping> {
         if self.is_strict() { self.charge(cost) } else { Ok(()) }
     }
 
-    /// Aborts the script for a limit that only raises an error at level 1.
+    /// Aborts the script for a limit that only raises an error with loose metering.
     pub(crate) fn exceed(&self, bound: Bound) -> Result<(), Stopping> {
         if self.is_strict() {
             self.stop(Stop::Bound(bound));
@@ -87,14 +86,14 @@ impl Run {
         self.held() + bytes > self.unguarded_bytes_max.get()
     }
 
-    /// Fails if an allocation has exceeded a limit. Level 1 continues until its next charge.
+    /// Fails if an allocation has exceeded a limit. A loose run continues until its next charge.
     #[inline]
     pub(in crate::engine) fn check_allocation(&self) -> Result<(), Stopping> {
         if self.stopped().is_some() && self.is_strict() { Err(Stopping) } else { Ok(()) }
     }
 
     /// Whether the allocator keeps granting every request after a library function has failed with
-    /// an invalid key. That is a defect of level 1, but it affects a script's cost.
+    /// an invalid key. That is a defect of loose metering, but it affects a script's cost.
     pub(in crate::engine) fn grants_all_after_invalid_key(&self) -> bool {
         !self.is_strict()
     }

@@ -64,7 +64,7 @@ fn open(
     Ok(())
 }
 
-/// Whether the table on top of the stack has the [`ARRAY_MARK`], which level 1 ignores.
+/// Whether the table on top of the stack has the [`ARRAY_MARK`], which a run with loose metering ignores.
 fn is_marked_as_array(frame: &mut Frame<'_>) -> Result<bool, Error> {
     if !frame.run.is_strict() || !frame.get_metatable(-1)? {
         return Ok(false);

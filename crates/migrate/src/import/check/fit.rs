@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Command, Database, FeatureLevel, LimitExceeded, Limits, ValueType,
+    Command, Database, LimitExceeded, Limits, ValueType,
     rdb::{Part, StreamPart},
 };
 
@@ -59,7 +59,7 @@ impl Inspection {
         if let Some(fault) = self.measure.refusal() {
             return Some(fault.to_string());
         }
-        if self.measure.value_type == Some(ValueType::Bloom) && limits.level < FeatureLevel::V0_3 {
+        if self.measure.value_type == Some(ValueType::Bloom) && !limits.level.rules().bloom_filters {
             return Some("Bloom filters need feature level 3: run `pontoon upgrade`, or use --skip".into());
         }
         if self.is_contradictory {

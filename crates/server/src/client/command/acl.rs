@@ -201,7 +201,7 @@ fn dry_run(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> R
     let user =
         users.get(&words[2]).ok_or_else(|| Reject::Other(format!("ERR User '{}' not found", name())))?;
     let request = &words[3..];
-    let checked = match registry::find(&request[0]).filter(|spec| spec.since <= service.level()) {
+    let checked = match registry::find(&request[0]).filter(|spec| service.level().includes(spec.since)) {
         Some(spec) => user.permit(Command::new(spec, state.database, &request[1..])?).map(drop),
         None if find_server_command(&request[0]).is_none() => {
             let name = String::from_utf8_lossy(&request[0]);

@@ -118,14 +118,14 @@ pub(super) fn subcommands(spec: &'static Spec) -> impl Iterator<Item = &'static 
 }
 
 fn specs(level: FeatureLevel) -> impl Iterator<Item = &'static Spec> {
-    let on_data = registry::specs().filter(move |spec| spec.since <= level);
+    let on_data = registry::specs().filter(move |spec| level.includes(spec.since));
     on_data.chain(SERVER_COMMANDS.into_iter().flatten().map(|command| &command.spec))
 }
 
 /// Finds a command, or a subcommand by a name such as `config|get`.
 pub(super) fn find(name: &[u8], level: FeatureLevel) -> Option<&'static Spec> {
     let command = name.split(|byte| *byte == b'|').next()?;
-    let on_data = registry::find(command).filter(|spec| spec.since <= level);
+    let on_data = registry::find(command).filter(|spec| level.includes(spec.since));
     let spec = on_data.or_else(|| find_server_command(command).map(ServerCommand::spec))?;
     [spec].into_iter().chain(subcommands(spec)).find(|spec| spec.name.as_bytes().eq_ignore_ascii_case(name))
 }
@@ -231,7 +231,7 @@ fn set_of(names: impl Iterator<Item = String>) -> Reply {
 }
 
 fn document(spec: &'static Spec) -> (Reply, Reply) {
-    let since = if spec.since < FeatureLevel::V0_2 { "0.1.0" } else { "0.2.0" };
+    let since = spec.since.rules().release;
     let fields = [("summary", spec.summary.into()), ("since", since.into()), ("group", spec.group())];
     (bulk(spec.name), Reply::Map(fields.into_iter().map(|(name, text)| (bulk(name), bulk(text))).collect()))
 }

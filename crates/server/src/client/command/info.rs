@@ -13,7 +13,7 @@ use std::{
 };
 
 use pontoon_admin::{ServerStatus, Upgrade};
-use pontoon_kv::{ClusterMode, FeatureLevel, Keyspace, REDIS_VERSION};
+use pontoon_kv::{ClusterMode, Keyspace, REDIS_VERSION, feature_level::Rules};
 
 use super::modules::{self, Module};
 use crate::{
@@ -29,11 +29,11 @@ struct Section {
     fields: fn(&ConnectionState) -> Fields,
     /// Whether a plain `INFO` omits this section.
     is_extra: bool,
-    since: FeatureLevel,
+    exists: fn(&Rules) -> bool,
 }
 
 const fn section(title: &'static str, fields: fn(&ConnectionState) -> Fields) -> Section {
-    Section { title, fields, is_extra: false, since: FeatureLevel::FIRST }
+    Section { title, fields, is_extra: false, exists: |_| true }
 }
 
 const fn extra(title: &'static str, fields: fn(&ConnectionState) -> Fields) -> Section {
@@ -49,12 +49,12 @@ const SECTIONS: [Section; 14] = [
     section("Stats", |state| requests::stats(&state.service)),
     section("Replication", |state| replication(&state.service)),
     section("CPU", |state| cpu(&state.service)),
-    Section { since: FeatureLevel::V0_2, ..section("Modules", |state| modules(&state.service)) },
+    Section { exists: |rules| rules.lists_modules, ..section("Modules", |state| modules(&state.service)) },
     extra("Commandstats", |state| requests::command_stats(&state.service)),
     section("Errorstats", |state| requests::error_stats(&state.service)),
     extra("Latencystats", |state| requests::latency_stats(&state.service)),
     section("Cluster", cluster),
-    Section { since: FeatureLevel::V0_2, ..extra("Search", |_| vec![field("search_default_dialect", 1)]) },
+    Section { exists: |rules| rules.search, ..extra("Search", |_| vec![field("search_default_dialect", 1)]) },
     section("Raft", |state| raft(&state.service)),
 ];
 
@@ -62,8 +62,8 @@ const SECTIONS: [Section; 14] = [
 /// aren't extra. Unknown names are ignored.
 pub(crate) fn text(names: &[String], state: &ConnectionState) -> String {
     let mut text = String::new();
-    for Section { title, fields, is_extra, since } in SECTIONS {
-        if is_wanted(names, title, is_extra) && since <= state.service.level() {
+    for Section { title, fields, is_extra, exists } in SECTIONS {
+        if is_wanted(names, title, is_extra) && exists(state.service.level().rules()) {
             add_section(&mut text, title, fields(state));
         }
     }

@@ -21,10 +21,10 @@ const MODULES: &[Module] = &[
     Module { name: "bf", version: 20802, commands: Categories::BLOOM },
 ];
 
-/// The modules to report. Servers of version 0.1.0 report none, and all servers must agree.
+/// The modules to report.
 pub(super) fn at_level(level: FeatureLevel) -> impl Iterator<Item = &'static Module> {
     let is_reported = move |module: &&Module| {
-        level >= FeatureLevel::V0_2 && Categories::at_level(level).contains(module.commands)
+        level.rules().lists_modules && Categories::at_level(level).contains(module.commands)
     };
     MODULES.iter().filter(is_reported)
 }

@@ -26,7 +26,7 @@ const BOUNDS: Bounds = Bounds {
     cost_max: 400_000,
     heap_bytes_max: 4 << 20,
     block_bytes_max: 1 << 20,
-    metering: Metering::Level2,
+    metering: Metering::Strict,
 };
 const STATEMENTS_MAX: u64 = 32;
 

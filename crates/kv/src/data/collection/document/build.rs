@@ -114,7 +114,7 @@ impl<'t> Splitter<'t> {
     ) -> Result<Stored, Failure> {
         let is_object = self.text[range.start] == b'{';
         let text = &self.text[..range.end - 1];
-        let mut entries = Builder::new(self.style != Style::Level1);
+        let mut entries = Builder::new(self.style != Style::Narrow);
         let mut index = (is_object && self.style == Style::Nested).then(IndexBuilder::default);
         let mut at = range.start + 1;
         let mut children_bytes = 0;

@@ -24,7 +24,7 @@ impl Layout {
     /// Whether a child can be written together with its neighbors, because its text goes into their
     /// leaf as it is. The prices of level 1 are those of one change per child.
     fn may_batch(self, text: &[u8]) -> bool {
-        self.style != Style::Level1 && text.len() <= self.text_bytes_max.min(WIDE_SHORT_BYTES_MAX)
+        self.style != Style::Narrow && text.len() <= self.text_bytes_max.min(WIDE_SHORT_BYTES_MAX)
     }
 }
 
@@ -143,7 +143,7 @@ impl Stored {
         layout: Layout,
     ) -> Result<(), Failure> {
         let at = At::Entry(position);
-        if layout.style == Style::Level1 {
+        if layout.style == Style::Narrow {
             records.check_length(text.len() as u64)?;
             return self.tree.put(records, pages, at, &[], text).map(drop);
         }
@@ -174,7 +174,7 @@ impl Stored {
         if positions.is_empty() {
             return Ok(());
         }
-        if layout.style != Style::Level1 {
+        if layout.style != Style::Narrow {
             let tree = self.tree.clone();
             let old_pages = *pages;
             let mut next = positions.start;

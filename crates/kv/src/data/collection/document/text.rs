@@ -104,7 +104,7 @@ impl<'v, R: Records> Printer<'v, R> {
         if range.is_empty() {
             return Ok(());
         }
-        if self.detail == Detail::Values && self.layout.style != Style::Level1 {
+        if self.detail == Detail::Values && self.layout.style != Style::Narrow {
             return self.leaves(records, parent, range);
         }
         let pages = self.pages;

@@ -13,9 +13,9 @@ use crate::{
     },
 };
 
-/// Level 1's price of comparing a value, in addition to one element for visiting it.
+/// The price of comparing a single value, in addition to one element for visiting it.
 const COMPARE_ELEMENTS: u64 = 3;
-/// Number of values that later levels compare for the price of one element.
+/// Number of values in a whole leaf that are compared for the price of one element.
 const VALUES_PER_ELEMENT: u64 = 2;
 
 /// Unlike [`Tree::visit`], this walk borrows short values and makes no call for them.
@@ -24,7 +24,7 @@ struct Comparison<'a, V> {
     pages: &'a Pages,
     wanted: &'a [u8],
     direction: Direction,
-    /// Whether each value is charged as at level 1, rather than each leaf.
+    /// Whether each value is charged, rather than each leaf.
     charges_values: bool,
     ahead: WalkAhead,
     visit: V,
@@ -41,7 +41,7 @@ impl Tree {
         visit: impl FnMut(bool) -> bool,
     ) -> Result<(), Failure> {
         records.spend_on_elements(SEARCH_ELEMENTS)?;
-        let charges_values = records.has_first_prices();
+        let charges_values = !records.prices().compares_whole_leaves;
         let ahead = WalkAhead::new(records, pages, direction);
         Comparison { tree: self, pages, wanted, direction, charges_values, ahead, visit }
             .page(records, self.root())

@@ -170,7 +170,8 @@ impl World {
         let pause_us = self.rng.below(100 * MS);
         self.schedule(pause_us, Event::Proxy(ProxyEvent::OtherHost));
         let is_local = self.groups[0].members.limits.local_databases != 0;
-        let has_setting = self.groups.iter().all(|group| group.members.limits.level >= FeatureLevel::V0_2);
+        let has_setting =
+            self.groups.iter().all(|group| group.members.limits.level.includes(FeatureLevel::SECOND));
         let counter = self.rng.below(COUNTERS.len() as u64);
         let (group, request) = if has_setting && self.rng.chance(if is_local { 0.01 } else { 0.5 }) {
             let value = if is_local { "0" } else { "1" };
