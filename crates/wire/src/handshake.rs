@@ -322,11 +322,6 @@ impl Handshake {
             return Err(HandshakeError::Cluster { ours, theirs: codec::printable(&theirs.cluster) });
         }
         self.identity.place.check(theirs.place, theirs.purpose)?;
-        // Such a build admits any revision, and an empty server doesn't know the cluster's level
-        // yet, so this refusal can't depend on the level.
-        if theirs.build.lacks_revision() {
-            return Err(HandshakeError::NoRevision);
-        }
         if theirs.from == self.identity.node {
             return Err(HandshakeError::SameMember(theirs.from));
         }

@@ -307,19 +307,6 @@ fn a_newer_version_is_reported_before_its_fields_are_parsed() {
 }
 
 #[test]
-fn only_a_build_without_level_2_may_omit_its_revisions() {
-    let development = Build { revisions: Revisions::default(), ..build("0.2.0", 13..=13) };
-    let released = Build { levels: Levels::default(), ..development.clone() };
-    for (build, is_admitted) in [(released, true), (development, false)] {
-        let old = |node| Identity { build: build.clone(), ..identity(node) };
-        let expected = if is_admitted { Ok(Some(build.clone())) } else { Err(HandshakeError::NoRevision) };
-        for end in [run_unchanged(old(1), identity(2)).1, run_unchanged(identity(1), old(2)).0] {
-            assert_eq!(end.map(|peer| peer.map(|peer| peer.build)), expected);
-        }
-    }
-}
-
-#[test]
 fn a_newer_build_may_add_fields_to_its_hello() {
     let mut hello = BytesMut::new();
     assert_eq!(initiator(identity(1)).step(&mut BytesMut::new(), &mut hello), Ok(None));

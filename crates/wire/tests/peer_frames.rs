@@ -185,10 +185,10 @@ fn frames_from_earlier_versions_are_understood() {
     }
 }
 
-/// The sample has every kind of frame in 0.1.0, including those for joining and between shards.
+/// The sample has every kind of frame, including those for joining and between shards.
 #[test]
 fn released_frames_keep_their_encoding() {
-    let released = &include_bytes!("compatibility/frame-kinds-13")[..];
+    let released = &include_bytes!("compatibility/frame-kinds")[..];
     let (mut frames, mut decoder) = (BytesMut::from(released), Decoder::new(1 << 20));
     let mut sent = BytesMut::new();
     while let Some(frame) = decoder.decode(&mut frames).unwrap() {

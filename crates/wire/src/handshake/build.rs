@@ -10,9 +10,6 @@ use pontoon_kv::{FeatureLevel, Levels, Revisions};
 
 use super::Refusal;
 
-/// The first protocol version whose Hello contains the revisions.
-pub(super) const REVISIONS_SINCE: u16 = 14;
-
 /// The version information that a binary announces to other members.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Build {
@@ -22,7 +19,7 @@ pub struct Build {
     pub protocols: RangeInclusive<u16>,
     /// The feature levels that the build supports.
     pub levels: Levels,
-    /// The revisions of those levels. Empty if the build doesn't speak protocol 14 or later.
+    /// The revisions of those levels.
     pub revisions: Revisions,
 }
 
@@ -31,7 +28,7 @@ impl Default for Build {
     fn default() -> Build {
         Build {
             version: env!("CARGO_PKG_VERSION").to_string(),
-            protocols: 13..=14,
+            protocols: 14..=14,
             levels: Levels::KNOWN,
             revisions: Revisions::known(),
         }
@@ -75,12 +72,6 @@ impl Build {
             self.version, self.revisions, other.version, other.revisions
         )
         .into())
-    }
-
-    /// Whether this is an early development build, which supports a level without announcing its
-    /// revision.
-    pub(super) fn lacks_revision(&self) -> bool {
-        self.levels.highest > FeatureLevel::FIRST && self.revisions.of(self.levels.highest).is_none()
     }
 }
 

@@ -3,9 +3,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_kv::{Addresses, DirectoryId, FeatureLevel, Index, Levels, NodeId, Revisions};
 
-use super::{
-    Build, HandshakeError, Nonce, Peer, Place, Purpose, Refusal, RefusalCode, build::REVISIONS_SINCE,
-};
+use super::{Build, HandshakeError, Nonce, Peer, Place, Purpose, Refusal, RefusalCode};
 
 /// Maximum payload of a Hello, Proof or Refusal, which bounds the memory that an unauthenticated
 /// peer can tie up.
@@ -112,9 +110,7 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
             put_text(&hello.cluster, out);
             out.put_u64_le(hello.log_end.0);
             hello.place.encode(out);
-            if *hello.build.protocols.end() >= REVISIONS_SINCE {
-                put_revisions(&hello.build.revisions, out);
-            }
+            put_revisions(&hello.build.revisions, out);
             out.put_slice(&hello.unknown);
         }
         Part::Proof { mac } => {
@@ -201,9 +197,7 @@ fn decode_hello(mut contents: Bytes, ours: &Build) -> Result<Hello, HandshakeErr
     let cluster = text(&mut contents)?;
     let log_end = Index(contents.try_get_u64_le().map_err(|_| SHORT)?);
     let place = Place::decode(&mut contents).ok_or(HandshakeError::Malformed("an unknown shard"))?;
-    if *build.protocols.end() >= REVISIONS_SINCE {
-        build.revisions = revisions(&mut contents).ok_or(SHORT)?;
-    }
+    build.revisions = revisions(&mut contents).ok_or(SHORT)?;
     Ok(Hello {
         build,
         role,

@@ -25,12 +25,6 @@ pub enum HandshakeError {
         /// The other server's build.
         theirs: Box<Build>,
     },
-    /// The other binary supports a feature level, but doesn't announce its revision.
-    #[error(
-        "one of the servers runs an older development build of 0.2.0, so their data could diverge: run the \
-         same build on all servers, or move the data with `pontoon backup` and `pontoon restore`"
-    )]
-    NoRevision,
     /// The two servers belong to different clusters.
     #[error(
         "the other member belongs to cluster {theirs:?}, but this member belongs to {ours:?}: check \
