@@ -71,8 +71,7 @@ pub struct ServerStatus {
     pub binary_version: String,
     /// The level of commands and formats that the cluster has enabled.
     pub feature_level: u32,
-    /// The highest feature level that the server's binary supports. Version 0.1.0 omits it.
-    #[serde(default = "first_level")]
+    /// The highest feature level that the server's binary supports.
     pub feature_level_max: u32,
     /// The cluster metadata version. A shard with a lower version than the others is missing a
     /// change.
@@ -332,10 +331,6 @@ pub struct CrossSlot {
 }
 
 display_as_in_json!(Role, Eviction, MemberRole, SplitPhase);
-
-fn first_level() -> u32 {
-    1
-}
 
 impl ServerStatus {
     /// Returns the member with this id.

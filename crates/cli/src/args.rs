@@ -302,7 +302,7 @@ pub struct GetArgs {
     #[arg(value_name = "KEY")]
     pub key: OsString,
     /// Don't print a newline after the value
-    #[arg(long, alias = "no-newline")]
+    #[arg(long)]
     pub raw: bool,
     #[command(flatten)]
     pub call: CallArgs,

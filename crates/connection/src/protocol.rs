@@ -81,15 +81,14 @@ pub enum Control {
         /// Whether the request has padding. If so, the padding is the reply's fourth element.
         is_padded: bool,
     },
-    /// `PROXY CREDENTIALS expiry is-unusable`: informs the doctor. The proxy ignores the reply,
-    /// which is an error in version 0.1.0.
+    /// `PROXY CREDENTIALS expiry is-unusable`: informs the doctor. The proxy ignores the reply.
     Credentials(CredentialStatus),
     /// A request for a protocol version that this server doesn't support.
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
     State,
     /// `PROXY UNORDERED`: the link's further reads belong to independent clients, so each is
-    /// answered as soon as possible. See [`Notice::Seek`]. Version 0.1.0 doesn't support this.
+    /// answered as soon as possible. See [`Notice::Seek`].
     Unordered,
     /// `PROXY ABORT`: marks the open transaction as failed, because one of its commands was
     /// refused.
@@ -127,8 +126,7 @@ pub struct CredentialStatus {
 pub struct Greeting {
     /// Whether the client must authenticate before it can run commands.
     pub is_anonymous: bool,
-    /// The server that the link has reached, which may differ from the address's previous owner. A
-    /// server of version 0.1.0 doesn't name itself.
+    /// The server that the link has reached, which may differ from the address's previous owner.
     pub member: Option<NodeId>,
 }
 

@@ -81,12 +81,11 @@ pub struct Multiplexer {
     failure: Option<String>,
 }
 
-/// The pool needs a server that returns credit early. A proxy offers it with a credit of 0, which
-/// version 0.1.0 ignores, and a server accepts in the same way.
+/// The pool needs a server that returns credit early. The protocol has a proxy offer it with a
+/// credit of 0, and a server accept in the same way, which all supported versions do.
 #[derive(Debug, Default)]
 struct Pool {
     is_offered: bool,
-    is_accepted: bool,
     /// The sum of all streams' [`State::borrowed`].
     used_bytes: usize,
 }
@@ -149,11 +148,6 @@ impl Multiplexer {
         }
     }
 
-    /// Whether the other side has announced that it runs version 0.2.0 or later.
-    pub fn has_pool(&self) -> bool {
-        self.pool.is_accepted
-    }
-
     /// Closes a stream. The other side can still read the data already written.
     pub fn close(&mut self, id: StreamId) {
         self.reset(id);
@@ -183,7 +177,7 @@ impl Multiplexer {
         // A reply's frame is never cut to fit the credit, so that equal writes make equal frames.
         let mut length = data.iter().map(|slice| slice.len()).sum::<usize>().min(self.frame_bytes.0);
         let mut credit = stream.credit.saturating_sub(withheld);
-        if self.pool.is_accepted && self.pool.used_bytes >= self.frame_bytes.pooled() {
+        if self.pool.used_bytes >= self.frame_bytes.pooled() {
             credit =
                 credit.saturating_sub(self.frame_bytes.window(Side::Server) - self.frame_bytes.guaranteed());
             // The server returns credit only after it has read the whole guaranteed part.
@@ -255,9 +249,10 @@ impl Multiplexer {
         let taken = before - stream.inbox.len();
         self.unread_bytes -= taken;
         stream.consumed += taken;
-        let is_pooled = self.side == Side::Server && self.pool.is_accepted;
-        let due =
-            if is_pooled { self.frame_bytes.guaranteed() } else { self.frame_bytes.window(self.side) / 4 };
+        let due = match self.side {
+            Side::Server => self.frame_bytes.guaranteed(),
+            Side::Proxy => self.frame_bytes.window(Side::Proxy) / 4,
+        };
         if stream.consumed >= due {
             self.output.push(Header(Kind::Credit, id, mem::take(&mut stream.consumed)));
         }
@@ -393,7 +388,6 @@ impl Multiplexer {
                 return Ok(());
             }
             (Kind::Credit, _) if number == 0 => {
-                self.pool.is_accepted = true;
                 if !mem::replace(&mut self.pool.is_offered, true) {
                     self.output.push(Header(Kind::Credit, id, 0));
                 }

@@ -95,11 +95,6 @@ impl Stream {
         self.streams.lock().has_credit(self.id)
     }
 
-    /// See [`Multiplexer::has_pool`].
-    pub fn has_pool(&self) -> bool {
-        self.streams.lock().has_pool()
-    }
-
     /// Calls `take` to consume some of the received input.
     ///
     /// # Errors

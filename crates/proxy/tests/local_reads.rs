@@ -76,13 +76,9 @@ fn a_read_is_linearizable_after_a_split() {
 }
 
 #[test]
-fn other_databases_and_old_servers_get_no_envelope() {
+fn other_databases_get_no_envelope() {
     let mut script = with_two_servers();
     script.local_databases = Some(2);
     script.pass(200);
     assert_eq!(read(&mut script, ":0"), LINEARIZABLE);
-    script.local_databases = Some(1);
-    script.pass(200);
-    script.connect(3);
-    assert_eq!(script.send(3, "GET b"), LINEARIZABLE);
 }

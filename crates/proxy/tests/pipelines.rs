@@ -111,18 +111,6 @@ fn a_new_client_never_gets_its_predecessors_reply() {
 }
 
 #[test]
-fn a_server_of_the_first_release_answers_in_order() {
-    let mut readers = Readers::reading("+OK;+OK;+OK");
-    let sent = readers.pipelines.links().next().unwrap().to_server.split();
-    assert!(!String::from_utf8_lossy(&sent).contains("UNORDERED"));
-    readers.reply(0, ":0");
-    assert_eq!(readers.serve(0, ""), (Sharing::Idle, ":0".into()));
-    readers.pass(150);
-    assert_eq!(readers.serve(1, ""), (Sharing::Off, "".into()));
-    assert_eq!(readers.pipelines.links().count(), 0);
-}
-
-#[test]
 fn a_refused_password_is_not_tried_until_it_works_again() {
     let mut readers = Readers::new();
     readers.reply(0, "+OK 1;-WRONGPASS");

@@ -36,7 +36,7 @@ const REPORT_MS: u64 = 2_000;
 pub(crate) struct ClusterClock {
     /// On a follower: the last stamp in its log, plus the time since that arrived.
     now_ms: u64,
-    /// The leader's clock in the latest read index response. 0: unknown, as with a 0.1.0 leader.
+    /// The leader's clock in the latest read index response, or 0 before the first.
     confirmed: ClusterTime,
     /// This server's own Unix time.
     unix_ms: u64,

@@ -132,8 +132,7 @@ pub struct Message {
     pub reject_hint: Index,
     /// Opaque data that the response returns unchanged.
     pub context: Bytes,
-    /// The sender's own clock, in Unix milliseconds. With a read index, the cluster clock instead,
-    /// or 0 from version 0.1.0.
+    /// The sender's own clock, in Unix milliseconds. With a read index, the cluster clock instead.
     pub clock: ClusterTime,
     /// In a heartbeat or vote request, the sender's uptime in milliseconds. The response echoes it,
     /// which bounds the age of the response's `clock`.

@@ -321,8 +321,7 @@ impl Moved {
         let (slot, address) =
             text.strip_prefix(ErrorCode::Moved.as_str())?.strip_prefix(' ')?.split_once(' ')?;
         let address = match address.rsplit_once(':') {
-            // Servers of 0.1.0 send the brackets.
-            Some((host, port)) if host.contains(':') && !host.starts_with('[') => format!("[{host}]:{port}"),
+            Some((host, port)) if host.contains(':') => format!("[{host}]:{port}"),
             _ => address.to_string(),
         };
         Some(Moved { slot: slot.parse().ok()?, address })
@@ -479,9 +478,7 @@ mod tests {
         for (address, sent) in [("[::1]:7001", "::1:7001"), ("db:7001", "db:7001"), ("", "")] {
             let moved = Moved { slot: Slot(7), address: address.to_string() };
             assert_eq!(moved.to_string(), format!("MOVED 7 {sent}"));
-            for form in [address, sent] {
-                assert_eq!(Moved::parse(&format!("MOVED 7 {form}")).as_ref(), Some(&moved));
-            }
+            assert_eq!(Moved::parse(&moved.to_string()), Some(moved));
         }
         for text in ["MOVED", "MOVED 16384 a:1", "MOVEDX 1 a:1", "ERR MOVED 1 a:1"] {
             assert_eq!(Moved::parse(text), None, "{text}");

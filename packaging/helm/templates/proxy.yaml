@@ -1,6 +1,4 @@
-{{- /* After `helm upgrade --reuse-values` from 0.1.0, there is no `proxy` value. */}}
-{{- if (.Values.proxy).enabled }}
-{{- if not .Values.proxy.replicas }}{{ fail "the proxy's default values are missing: upgrade with --reset-then-reuse-values" }}{{ end }}
+{{- if .Values.proxy.enabled }}
 {{- if and .Values.env.PONTOON_TLS_CA_CERT_FILE (not .Values.tls.clientSecret) }}
 {{- fail "the servers require client certificates, so the proxy needs tls.clientSecret" }}
 {{- end }}

@@ -100,10 +100,9 @@ spec:
             timeoutSeconds: 3
           lifecycle:
             # A new member is ready before it votes. SIGTERM follows this command, and drains the server.
-            # Version 0.1.0 has neither the flag nor the verdicts that need it.
             preStop:
               exec:
-                command: [pontoon, wait, {{ if ne (toString .Values.image.tag) "0.1.0" }}--safe-to-stop, {{ end }}--shard, {{ quote $shard }}, --timeout, {{ .Values.stop.waitSeconds }}s]
+                command: [pontoon, wait, --safe-to-stop, --shard, {{ quote $shard }}, --timeout, {{ .Values.stop.waitSeconds }}s]
           volumeMounts:
             - { name: data, mountPath: /data }
             - { name: secrets, mountPath: /secrets, readOnly: true }

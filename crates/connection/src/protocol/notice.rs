@@ -41,7 +41,6 @@ pub enum Notice {
     /// must disconnect its client too.
     Killed,
     /// The server is closing the connection because it's short of memory, so a retry may succeed.
-    /// A proxy of version 0.1.0 gets [`Notice::Killed`] instead.
     Evicted,
     /// On an [unordered](super::Control::Unordered) link, the replies skip this many requests, or
     /// go back if the number is negative. They continue in order from there.

@@ -200,7 +200,7 @@ fn frames_match_proxy_protocol_5() {
     assert_eq!((FrameBytes::DEFAULT.0, windows, HISTORY_FRAMES), (32 << 10, [256 << 10, 1 << 20], 64));
 }
 
-/// Proxies and servers rely on these bytes and sizes from 0.2.0 on.
+/// Proxies and servers rely on these bytes and sizes.
 #[test]
 fn the_pool_keeps_its_frames_and_sizes() {
     let [mut server, mut proxy] = [Side::Server, Side::Proxy].map(|side| Multiplexer::new(side, FRAME));
@@ -212,7 +212,6 @@ fn the_pool_keeps_its_frames_and_sizes() {
     server.take_output(&mut bytes, Waker::noop());
     assert_eq!(bytes[..], [4, 7, 0]);
     proxy.receive(&mut bytes).unwrap();
-    assert!(server.has_pool() && proxy.has_pool());
     assert_eq!((FrameBytes::DEFAULT.guaranteed(), FrameBytes::DEFAULT.pooled()), (16 << 10, 2 << 20));
 }
 
@@ -238,13 +237,6 @@ fn unread_uploads_share_a_pool_and_starve_no_stream() {
     }
     (0..100).for_each(|id| proxy.close(id));
     assert_eq!(proxy.pool.used_bytes, 0);
-}
-
-#[test]
-fn a_server_that_has_not_accepted_the_pool_gets_full_windows() {
-    let (mut server, mut proxy) = connected(100);
-    flood(&mut proxy, &mut server, 100);
-    assert_eq!(server.unread_bytes(), 100 * FRAME.window(Side::Server));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
-use pontoon_connection::protocol::{Envelope, Notice, PROXY, Position, UNORDERED_REPLY_BYTES_MAX};
+use pontoon_connection::protocol::{Envelope, Notice, PROXY, Position};
 use pontoon_resp::cluster::ShardId;
 
 use super::{
@@ -14,7 +14,6 @@ use crate::{
     RelayId, Router, local_reads,
     relay::{Context, Env, Identity, Link, LinkEnd, Received, allows_sharing, is_error},
     router::RouteId,
-    timing::SUSPECT_AFTER,
 };
 
 /// Carries the reads of the clients that have the same identity and route. It never reconnects.
@@ -29,7 +28,7 @@ pub(super) struct Pipeline {
     route: RouteId,
     context: Context,
     link: Link,
-    phase: Phase,
+    closed_at: Option<Duration>,
     first: u64,
     reads: VecDeque<Option<InFlight>>,
     /// The number of the read to which the next reply belongs.
@@ -37,20 +36,6 @@ pub(super) struct Pipeline {
     /// The highest number that the server has answered.
     newest_answered: u64,
     busy_at: Duration,
-}
-
-#[derive(Debug, Clone, Copy)]
-enum Phase {
-    Opening {
-        since: Duration,
-    },
-    /// A read is handed back after this `timeout`.
-    Open {
-        timeout: Duration,
-    },
-    Closed {
-        since: Duration,
-    },
 }
 
 #[derive(Debug)]
@@ -65,18 +50,18 @@ impl Pipeline {
     pub(super) fn open(id: RelayId, identity: Identity, route: RouteId, env: &mut Env) -> Pipeline {
         let context = Context::with_identity(id, identity.clone());
         let mut link = Link::new(ShardId::default());
-        let phase = if link.open(route, &context, env) {
+        let closed_at = if link.open(route, &context, env) {
             context.requests(Position::PRESENT).for_each(|words| link.restore(&words));
-            Phase::Opening { since: env.now }
+            None
         } else {
-            Phase::Closed { since: env.now }
+            Some(env.now)
         };
         Pipeline {
             identity,
             route,
             context,
             link,
-            phase,
+            closed_at,
             first: 0,
             reads: VecDeque::new(),
             expected: 0,
@@ -98,7 +83,7 @@ impl Pipeline {
     }
 
     pub(super) fn closed_at(&self) -> Option<Duration> {
-        if let Phase::Closed { since } = self.phase { Some(since) } else { None }
+        self.closed_at
     }
 
     pub(super) fn has_link(&self, id: u64) -> bool {
@@ -134,12 +119,11 @@ impl Pipeline {
         while let Some(received) = self.link.receive(env) {
             self.on_frame(received, clients, env);
         }
-        self.hand_back_late_reads(clients, env.now);
+        // Until then, a client's own relay would only wait too.
+        self.hand_back_late_reads(clients, env.router.slow_after, env.now);
         if self.link.must_close(&self.context, env)
             || !allows_sharing(self.route, env.now, env.router)
             || self.busy_at + limits.pause <= env.now
-            // Only version 0.1.0 sends a reply of this size.
-            || self.link.input_bytes() > 2 * UNORDERED_REPLY_BYTES_MAX
         {
             self.close(clients, env.now);
         }
@@ -148,7 +132,7 @@ impl Pipeline {
     /// Drops the link, and hands back all reads.
     pub(super) fn close(&mut self, clients: &mut Clients, now: Duration) {
         self.link.close(now);
-        self.phase = Phase::Closed { since: self.closed_at().unwrap_or(now) };
+        self.closed_at.get_or_insert(now);
         while !self.reads.is_empty() {
             self.finish(self.first, Outcome::HandedBack, clients);
         }
@@ -157,7 +141,7 @@ impl Pipeline {
     fn on_frame(&mut self, received: Received, clients: &mut Clients, env: &mut Env) {
         match received {
             Received::Accepted => {}
-            Received::Restored => self.on_restored(env),
+            Received::Restored => self.link.restore(&[PROXY.into(), "UNORDERED".into()]),
             // An error may concern only the shared link, so no client gets one from here.
             Received::Reply(frame) if is_error(&frame) => self.on_answer(Outcome::HandedBack, clients, env),
             Received::Notice(Notice::Refused(..) | Notice::Unknown(_)) if self.is_ready() => {
@@ -175,18 +159,6 @@ impl Pipeline {
             }
             Received::Reply(_) | Received::Notice(_) | Received::Broken => self.close(clients, env.now),
         }
-    }
-
-    fn on_restored(&mut self, env: &Env) {
-        let Phase::Opening { since } = self.phase else { unreachable!("a link is restored only once") };
-        // Until then, a client's own relay would only wait too.
-        let mut timeout = env.router.slow_after;
-        match self.link.member() {
-            Some(_) => self.link.restore(&[PROXY.into(), "UNORDERED".into()]),
-            // Version 0.1.0 answers in order, so a slow read holds up the rest.
-            None => timeout = timeout.min(env.now - since + SUSPECT_AFTER),
-        }
-        self.phase = Phase::Open { timeout };
     }
 
     fn on_answer(&mut self, outcome: Outcome, clients: &mut Clients, env: &mut Env) {
@@ -208,9 +180,8 @@ impl Pipeline {
     }
 
     /// If no other read has overtaken a late one, the whole link is late, and is closed.
-    fn hand_back_late_reads(&mut self, clients: &mut Clients, now: Duration) {
-        while let Phase::Open { timeout } = self.phase
-            && let Some(Some(oldest)) = self.reads.front()
+    fn hand_back_late_reads(&mut self, clients: &mut Clients, timeout: Duration, now: Duration) {
+        while let Some(Some(oldest)) = self.reads.front()
             && oldest.sent_at + timeout <= now
         {
             if self.first < self.newest_answered {

@@ -68,7 +68,9 @@ impl ClientIds {
 
     pub(crate) fn on_end(&mut self, relay: RelayId) {
         self.links.remove(&relay);
-        self.remove_target(relay);
+        if let Some(target) = self.targets.remove(&relay) {
+            self.woken.extend(target.sources);
+        }
     }
 
     pub(crate) fn add_source(&mut self, source: RelayId, target: RelayId) {
@@ -80,12 +82,6 @@ impl ClientIds {
     pub(crate) fn remove_source(&mut self, source: RelayId, target: RelayId) {
         if let Some(target) = self.targets.get_mut(&target) {
             target.sources.remove(&source);
-        }
-    }
-
-    pub(crate) fn remove_target(&mut self, target: RelayId) {
-        if let Some(target) = self.targets.remove(&target) {
-            self.woken.extend(target.sources);
         }
     }
 

@@ -53,14 +53,9 @@ impl Redirect {
     /// Registers a source with the target that its context names. Returns whether the source must
     /// drop its link, because the target's link has changed.
     pub(super) fn follow_target(&mut self, context: &Context, ids: &mut ClientIds) -> bool {
-        let named = context.redirect_id();
-        let wanted = named.and_then(|id| ids.relay_of(id));
+        let wanted = context.redirect_id().and_then(|id| ids.relay_of(id));
         if let Some(old) = self.source.take_if(|old| Some(old.target) != wanted) {
             ids.remove_source(context.relay(), old.target);
-            // A server of version 0.1.0 doesn't report the target, so the redirect may still exist.
-            if named.is_none() && context.tracking().is_some() {
-                ids.remove_target(old.target);
-            }
         }
         let Some(target) = wanted else { return false };
         let source = self.source.get_or_insert_with(|| {

@@ -88,9 +88,9 @@ impl Connection<'_> {
                     self.host.service.statistics.evicted_clients.fetch_add(1, Ordering::Relaxed);
                     self.host.on_disconnect(&evicted.to_string());
                     self.input.buffer = Default::default();
-                    match &self.multiplexed {
-                        Some(own) if own.stream.has_pool() => self.machine.evict(),
-                        _ => self.machine.close_abruptly(),
+                    match self.multiplexed {
+                        Some(_) => self.machine.evict(),
+                        None => self.machine.close_abruptly(),
                     }
                 }
                 Signal::Replaced if self.unauthenticated.is_some() => return Err(evicted()),
