@@ -19,7 +19,7 @@ use pontoon_cli_support::{
     terminal::failure::Failure,
 };
 use pontoon_kv::ValueType;
-use pontoon_resp::{ErrorCode, Reply, encode_request};
+use pontoon_resp::{ErrorCode, Reply, cluster::SlotRange, encode_request};
 
 use crate::source::Source;
 
@@ -252,12 +252,20 @@ impl Reader {
         Ok(Status::from_reply(self.call(&["IMPORT", "STATUS"])?).filter(Status::is_open))
     }
 
-    /// Whether the server is a part of a Redis Cluster.
+    pub(crate) fn is_pontoon(&mut self) -> Result<bool, Failure> {
+        Ok(self.info("server")?.contains_key("pontoon_version"))
+    }
+
+    /// Whether the server is a part of a Redis Cluster, or of a sharded Pontoon cluster.
     pub(crate) fn is_shard(&mut self) -> Result<bool, Failure> {
-        let info = self.info("cluster")?;
-        // Pontoon's proxy hides its cluster, but lists only the databases of one shard.
-        Ok(info.get("cluster_enabled").is_some_and(|enabled| enabled == "1")
-            || info.contains_key("cross_slot_requests"))
+        // Pontoon can be in cluster mode with one shard, and its proxy hides that it has several.
+        if self.is_pontoon()? {
+            return Ok(self
+                .info("raft")?
+                .get("raft_slots")
+                .is_some_and(|slots| *slots != SlotRange::ALL.to_string()));
+        }
+        Ok(self.info("cluster")?.get("cluster_enabled").is_some_and(|enabled| enabled == "1"))
     }
 
     pub(crate) fn select(&mut self, database: u64) -> Result<(), Failure> {

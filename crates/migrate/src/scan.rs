@@ -42,11 +42,6 @@ const COMMAND_BYTES: usize = 512 << 10;
 /// A sink for the commands that recreate keys. Implementations must preserve their order.
 pub(crate) trait Commands {
     fn put(&mut self, request: Words) -> Result<(), Failure>;
-
-    /// Adds bytes at the end of a string, whose length is `offset`.
-    fn extend_text(&mut self, key: &Bytes, offset: usize, bytes: &[u8]) -> Result<(), Failure> {
-        self.put(on_key("SETRANGE", key, &[offset.to_string().as_bytes(), bytes]))
-    }
 }
 
 /// Reads keys of the source's selected database.
@@ -305,7 +300,7 @@ fn put_part(
 ) -> Result<(), Failure> {
     match part {
         Part::Text(0, bytes) => commands.put(on_key("SET", key, &[&bytes])),
-        Part::Text(offset, bytes) => commands.extend_text(key, offset, &bytes),
+        Part::Text(offset, bytes) => extend_text(commands, key, offset, &bytes),
         Part::Json(text) => commands.put(on_key("RESTORE", key, &[b"0", &rdb::json_payload(&text)])),
         Part::BloomHeader(header) => commands.put(pages::bloom::create(key, &header)),
         Part::BloomBits(offset, bytes) => {
@@ -334,6 +329,19 @@ fn put_part(
         }
         Part::Failed(_) => unreachable!("the caller handles failures"),
     }
+}
+
+/// Adds bytes at the end of a string, whose length is `offset`. A bitmap may be longer than
+/// `value-bytes-max`. Only `SETBIT` grows it, and its zeros take no space.
+fn extend_text(commands: &mut dyn Commands, key: &Bytes, offset: usize, bytes: &[u8]) -> Result<(), Failure> {
+    if !bytes.is_empty() {
+        let last_bit = (offset + bytes.len()) * 8 - 1;
+        commands.put(on_key("SETBIT", key, &[last_bit.to_string().as_bytes(), b"0"]))?;
+    }
+    if bytes.iter().any(|byte| *byte != 0) {
+        commands.put(on_key("SETRANGE", key, &[offset.to_string().as_bytes(), bytes]))?;
+    }
+    Ok(())
 }
 
 /// Writes as many commands as these elements need. Each element is one or two arguments.

@@ -44,8 +44,8 @@ fn indexes_are_migrated_by_snapshot_scan_and_export() {
 
     run(&mut other.connect(1), "FLUSHALL");
     let source = format!("redis://{}", imported.address(1));
-    pontoon(&other, &["import", &source, "--scan"]).expect(0, &["without any aliases"]);
-    assert_eq!(definitions[1..], exported(&other));
+    pontoon(&other, &["import", &source, "--scan"]).expect(0, &[]);
+    assert_eq!(definitions, exported(&other));
     expect(&other, &queries);
 }
 

@@ -10,6 +10,7 @@ mod encode;
 mod export;
 mod import_files;
 mod import_link;
+mod import_scan;
 mod indexes;
 mod modules;
 mod round_trip;

@@ -40,6 +40,9 @@ pub struct ImportArgs {
     /// Copy key by key, for a source that doesn't allow replicas. Stop all writes to it first
     #[arg(long, conflicts_with = "end")]
     pub scan: bool,
+    /// Don't copy users and settings when scanning another Pontoon cluster
+    #[arg(long, requires = "scan")]
+    pub data_only: bool,
     /// Directory for buffering the source's snapshot and replication stream
     #[arg(long, value_name = "DIR", default_value = "pontoon-spool")]
     pub spool: PathBuf,

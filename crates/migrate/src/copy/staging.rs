@@ -124,17 +124,4 @@ impl Commands for Staging<'_> {
     fn put(&mut self, request: Words) -> Result<(), Failure> {
         self.pending.push(request).map_or(Ok(()), |full| self.write(full))
     }
-
-    /// A bitmap may be longer than `value-bytes-max`. Only `SETBIT` grows it, and its zeros take no
-    /// space.
-    fn extend_text(&mut self, key: &Bytes, offset: usize, bytes: &[u8]) -> Result<(), Failure> {
-        if !bytes.is_empty() {
-            let last_bit = (offset + bytes.len()) * 8 - 1;
-            self.put(on_key("SETBIT", key, &[last_bit.to_string().as_bytes(), b"0"]))?;
-        }
-        if bytes.iter().any(|byte| *byte != 0) {
-            self.put(on_key("SETRANGE", key, &[offset.to_string().as_bytes(), bytes]))?;
-        }
-        Ok(())
-    }
 }

@@ -22,8 +22,9 @@ use pontoon_cli_support::terminal::{
 use pontoon_kv::{
     Database, LimitExceeded, Limits, ValueType,
     rdb::{self, CRC64, Input, ModuleData, Record, Version},
+    registry::{self, CommandTree},
 };
-use pontoon_resp::cluster::Pins;
+use pontoon_resp::{cluster::Pins, parse_integer};
 
 pub(crate) use self::indexes::INDEX_DEFINITIONS;
 use self::{dry_run::DryRun, fit::Inspection};
@@ -34,7 +35,7 @@ use super::{
     files::Shard,
     input::{Fault, FileInput, Templates},
     slots, values,
-    writer::{OnFailure, shown},
+    writer::{OnFailure, Operation, shown},
 };
 use crate::{filter::Unsupported, reader::quoted};
 
@@ -47,6 +48,8 @@ const NOTES: &str = "redis-ver valkey-ver redis-bits ctime used-mem repl-id repl
     repl-masters aof-preamble aof-base slot-info mvcc-tstamp cluster-asm-task";
 /// Maximum number of distinct unknown fields to warn about.
 const NAMED_FIELDS_MAX: usize = 100;
+
+const BITMAP: &str = "the string is too long to be read or set at once, and is stored as a bitmap";
 
 /// A part of a file. Before Redis 7.0, an append-only file has a snapshot and then commands.
 #[derive(Debug)]
@@ -91,11 +94,12 @@ impl Checked {
 }
 
 /// Validates the files and prints every problem and warning. `pins` is set if the target cluster is
-/// sharded.
+/// sharded. In a scan, a string that is longer than `string_bytes_max` counts as a bitmap.
 pub(crate) fn run(
     shards: &[Shard],
     filter: &Filter,
     limits: &Limits,
+    string_bytes_max: u32,
     on_failure: OnFailure,
     pins: Option<Pins>,
 ) -> Result<Checked, Failure> {
@@ -105,11 +109,14 @@ pub(crate) fn run(
     let mut checker = Checker {
         filter,
         limits,
+        string_bytes_max,
         progress,
         checked,
         shards: shards.len(),
         pins,
         keys: HashSet::new(),
+        refused_keys: HashSet::new(),
+        long_strings: BTreeMap::new(),
         dry_run: DryRun::new(),
         fields: HashSet::new(),
         problems: 0,
@@ -142,12 +149,17 @@ pub(crate) struct Place {
 struct Checker<'a> {
     filter: &'a Filter,
     limits: &'a Limits,
+    string_bytes_max: u32,
     progress: Progress,
     checked: Checked,
     shards: usize,
     pins: Option<Pins>,
     /// Hashes of the keys so far.
     keys: HashSet<u64>,
+    /// Hashes of the keys whose commands have had a problem.
+    refused_keys: HashSet<u64>,
+    /// The offset and the length so far of each scanned string that exceeds `value-bytes-max`.
+    long_strings: BTreeMap<(u64, Bytes), (u64, u64)>,
     dry_run: DryRun,
     /// Names of the auxiliary fields that have caused a warning.
     fields: HashSet<Vec<u8>>,
@@ -339,14 +351,13 @@ impl Checker<'_> {
         } else if key.len() > max as usize {
             self.refuse(fit::advice(LimitExceeded::Key { bytes: key.len(), max }));
         } else if value.is_bitmap() {
-            self.warn("the string is too long to be read or set at once, and is stored as a bitmap");
+            self.warn(BITMAP);
         } else {
             let name = key.clone();
             let key = values::Key { database, name, value_type, version, expiry_ms: None, replaces: false };
             self.document_in_snapshot(input, start, &key, measure)?;
         }
-        let hash =
-            CRC64.checksum(&[&database.to_le_bytes()[..], &(key.len() as u64).to_le_bytes(), &key].concat());
+        let hash = key_hash(database, &key);
         if self.keys.contains(&hash) {
             self.refuse(match self.shards {
                 1 => {
@@ -392,6 +403,7 @@ impl Checker<'_> {
                  redis-check-aof --fix";
             return Err(Fault::Unfit(reason.into()));
         }
+        self.report_long_strings();
         self.checksum(input, start..input.len)?;
         self.add_section(input, start..input.len, None, Vec::new());
         Ok(())
@@ -401,14 +413,16 @@ impl Checker<'_> {
         self.place.database = translator.database;
         let restored = payload_of(&words).map(|payload| (shown(&words), payload.clone()));
         let limits = self.limits;
-        let on_failure = self.checked.on_failure;
+        let key = first_key(&words).map(|key| key_hash(translator.database, key));
         let before = self.checked.commands;
         let result = translator.translate(words, &mut |operation| {
             self.checked.commands += 1;
             self.checked.doubts.add(&operation);
             let spans_slots = || slots::problem(&operation, self.pins?);
-            if let Some(problem) = fit::problem(&operation, limits, on_failure).or_else(spans_slots) {
-                self.refuse(problem);
+            if let Some(problem) = fit::problem(&operation, limits).or_else(spans_slots) {
+                self.refuse_once(key, problem);
+            } else if self.checked.on_failure == OnFailure::Stop && operation.words[0] == "SETBIT" {
+                self.extend_string(&operation);
             } else if operation.words[0].eq_ignore_ascii_case(b"function") {
                 self.function(&operation.words);
             } else if operation.is_on_index() {
@@ -422,7 +436,7 @@ impl Checker<'_> {
             Ok(())
         });
         match (result, restored) {
-            (Err(Fault::Unfit(reason)), _) => self.refuse(reason),
+            (Err(Fault::Unfit(reason)), _) => self.refuse_once(key, reason),
             (Ok(Some(description)), _) => self.skip_unsupported(&description),
             (Ok(None), Some((name, payload))) if self.checked.commands > before => {
                 let (mut input, value_type, version) = values::open_payload(&payload)?;
@@ -432,12 +446,32 @@ impl Checker<'_> {
                     Ok(())
                 })?;
                 if let Some(problem) = value.problem(limits) {
-                    self.refuse(format_args!("{name}: {problem}"));
+                    self.refuse_once(key, format_args!("{name}: {problem}"));
                 }
             }
             (result, _) => drop(result?),
         }
         Ok(())
+    }
+
+    /// Notes the `SETBIT` with which a scan makes room for the next piece of a string.
+    fn extend_string(&mut self, Operation { database, words, .. }: &Operation) {
+        let len = parse_integer(&words[2]).map_or(0, |last_bit| last_bit.cast_unsigned() / 8 + 1);
+        if len > self.limits.value_bytes_max.into() {
+            self.long_strings.insert((*database, words[1].clone()), (self.place.offset, len));
+        }
+    }
+
+    /// Judges scanned strings by their whole length, like those in a snapshot.
+    fn report_long_strings(&mut self) {
+        for ((database, key), (offset, len)) in std::mem::take(&mut self.long_strings) {
+            let hash = key_hash(database, &key);
+            self.place = Place { path: self.place.path.clone(), offset, database, key: Some(key) };
+            match fit::too_long(len, self.limits).filter(|_| len <= self.string_bytes_max.into()) {
+                Some(problem) => self.refuse_once(Some(hash), problem),
+                None => self.warn(BITMAP),
+            }
+        }
     }
 
     /// Executes a `FUNCTION` command, whose result depends on no key.
@@ -495,9 +529,29 @@ impl Checker<'_> {
         }
     }
 
+    /// Reports only the first problem of the key with this hash, which may have many commands.
+    fn refuse_once(&mut self, key: Option<u64>, reason: impl fmt::Display) {
+        if key.is_none_or(|key| self.refused_keys.insert(key)) {
+            self.refuse(reason);
+        }
+    }
+
     fn refuse(&mut self, reason: impl fmt::Display) {
         self.problems += 1;
         self.progress.println(&format!("{}: {reason}", self.place));
+    }
+}
+
+fn key_hash(database: u64, key: &[u8]) -> u64 {
+    CRC64.checksum(&[&database.to_le_bytes()[..], &(key.len() as u64).to_le_bytes(), key].concat())
+}
+
+/// Returns a command's first key. For an unknown command, that is usually its first argument.
+fn first_key(words: &[Bytes]) -> Option<&Bytes> {
+    let (name, args) = words.split_first()?;
+    match registry::find(name) {
+        Some(spec) => spec.resolve(args).ok()?.named_keys(args).next(),
+        None => args.first(),
     }
 }
 

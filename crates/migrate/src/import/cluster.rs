@@ -93,11 +93,16 @@ impl ImportClient {
 
     /// Sends a request like [`ImportClient::call`], with a short timeout if `is_brief` is set.
     fn briefly_if(&mut self, is_brief: bool, words: &[&str]) -> Result<Reply, Failure> {
+        self.impatiently_if(is_brief, |cluster| cluster.call(words))
+    }
+
+    /// Runs `work`, with a short timeout if `is_brief` is set.
+    pub(crate) fn impatiently_if<T>(&mut self, is_brief: bool, work: impl FnOnce(&mut Self) -> T) -> T {
         let patience = self.patience;
         self.patience = if is_brief { DEAD_AFTER.min(patience) } else { patience };
-        let reply = self.call(words);
+        let result = work(self);
         self.patience = patience;
-        reply
+        result
     }
 
     /// Returns the cluster's command and subcommand names, or `None` if no server responds

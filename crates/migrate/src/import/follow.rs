@@ -17,6 +17,7 @@ use pontoon_cli_support::{
         progress::{Progress, Unit},
     },
 };
+use pontoon_kv::Limits;
 
 use super::{
     Filter, NOT_INCLUDED, bloom, check,
@@ -81,7 +82,16 @@ pub(crate) fn run(
             let snapshot = [vec![spool.path(Spool::SNAPSHOT)]];
             let checked = loaded_fingerprint
                 .is_none()
-                .then(|| check::run(&snapshot, filter, &limits, OnFailure::Stop, None))
+                .then(|| {
+                    check::run(
+                        &snapshot,
+                        filter,
+                        &limits,
+                        Limits::LARGEST.value_bytes_max,
+                        OnFailure::Stop,
+                        None,
+                    )
+                })
                 .transpose()?;
             let snapshot_fingerprint = match &checked {
                 Some(checked) if args.check => return report_check(checked),

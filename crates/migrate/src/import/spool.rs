@@ -51,6 +51,8 @@ pub(crate) struct Chunk {
 impl Spool {
     pub(crate) const SNAPSHOT: &str = "snapshot.rdb";
     pub(crate) const SCAN: &str = "scan.aof";
+    /// An empty file that exists until the source's users and settings have been copied.
+    pub(crate) const METADATA_PENDING: &str = "metadata-pending";
 
     /// Creates the directory if it's missing.
     pub(crate) fn open(directory: &Path) -> Result<Spool, Failure> {
@@ -89,7 +91,7 @@ impl Spool {
     pub(crate) fn clear(&self) -> Result<(), Failure> {
         let segments = self.segments()?.into_iter().map(segment_name);
         segments
-            .chain([Spool::SNAPSHOT, Spool::SCAN].map(String::from))
+            .chain([Spool::SNAPSHOT, Spool::SCAN, Spool::METADATA_PENDING].map(String::from))
             .try_for_each(|name| self.delete(&name))
     }
 

@@ -15,7 +15,7 @@ const INCOMPLETE: &str =
     "is copied without any aliases, synonyms, PHONETIC or TEMPORARY options, which FT.INFO doesn't show";
 const UNREADABLE: &str = "is skipped, because FT.INFO doesn't show its definition";
 
-/// Emits an `FT.CREATE` for each index, and warns about everything that may be missing.
+/// Emits the commands that create each index, and warns about everything that may be missing.
 pub(super) fn copy(
     scanner: &mut Scanner,
     filter: &Filter,
@@ -23,7 +23,7 @@ pub(super) fn copy(
 ) -> Result<(), Failure> {
     let Scanner { reader, progress, .. } = scanner;
     // RediSearch lists the indexes of database 0 in every database.
-    let databases = if reader.info("server")?.contains_key("pontoon_version") { Database::COUNT } else { 1 };
+    let databases = if reader.is_pontoon()? { Database::COUNT } else { 1 };
     for database in (0..u64::from(databases)).filter(|database| !filter.skips_database(*database)) {
         reader.select(database)?;
         commands.put(words(&["SELECT", &database.to_string()]))?;
@@ -38,10 +38,19 @@ pub(super) fn copy(
             break;
         };
         for name in names {
-            let create = create_command(&name, reader.try_call(on_key("FT.INFO", &name, &[]))?);
-            let outcome = if create.is_some() { INCOMPLETE } else { UNREADABLE };
-            progress.println(&format!("warning: the index {} {outcome}", quoted(&name)));
-            create.map_or(Ok(()), |create| commands.put(create))?;
+            let warn = |outcome| progress.println(&format!("warning: the index {} {outcome}", quoted(&name)));
+            let info = reader.try_call(on_key("FT.INFO", &name, &[]))?;
+            let Some(create) = create_command(&name, info.clone()) else {
+                warn(UNREADABLE);
+                continue;
+            };
+            commands.put(create)?;
+            // Only Pontoon lists aliases, and it has none of the other hidden options.
+            let Some(aliases) = fields(info).and_then(|mut info| texts(info.remove("aliases")?)) else {
+                warn(INCOMPLETE);
+                continue;
+            };
+            aliases.iter().try_for_each(|alias| commands.put(on_key("FT.ALIASADD", alias, &[&name])))?;
         }
     }
     Ok(())

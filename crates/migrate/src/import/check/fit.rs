@@ -5,7 +5,6 @@ use std::{
     hash::{BuildHasher, Hash},
 };
 
-use bytes::Bytes;
 use pontoon_kv::{
     Command, Database, LimitExceeded, Limits, ValueType,
     rdb::{Part, StreamPart},
@@ -14,7 +13,7 @@ use pontoon_kv::{
 use crate::import::{
     commands::entry_of,
     values::{self, Measure, PIECE_BYTES, SMALL_WEIGHT_MAX},
-    writer::{OnFailure, Operation, shown},
+    writer::{Operation, shown},
 };
 
 /// Length of the longest bitmap.
@@ -79,28 +78,19 @@ impl Inspection {
 }
 
 /// Returns why the cluster would reject an operation regardless of the stored data, if it would.
-pub(crate) fn problem(operation: &Operation, limits: &Limits, on_failure: OnFailure) -> Option<String> {
+pub(crate) fn problem(operation: &Operation, limits: &Limits) -> Option<String> {
     let words = &operation.words;
     let reason = match Command::parse(Database::default(), words).map(|command| command.check(limits)) {
-        Ok(Ok(())) => too_long(stored_bytes(words, on_failure)?, limits)?,
+        // A stream entry is longer than any of its arguments.
+        Ok(Ok(())) => too_long(values::entry_bytes(entry_of(words)?), limits)?,
         Ok(Err(exceeded)) => advice(exceeded),
         Err(error) => error.to_string(),
     };
     Some(format!("{}: {reason}", shown(words)))
 }
 
-/// Returns the length of a value that a command stores, if that's more than any of its arguments.
-fn stored_bytes(words: &[Bytes], on_failure: OnFailure) -> Option<u64> {
-    match words {
-        // A scan copies a long string in pieces. In an append-only file, the key may be a bitmap.
-        [name, _, offset, piece] if name == "SETRANGE" && on_failure == OnFailure::Stop => {
-            Some(str::from_utf8(offset).ok()?.parse::<u64>().ok()? + piece.len() as u64)
-        }
-        _ => entry_of(words).map(values::entry_bytes),
-    }
-}
-
-fn too_long(bytes: u64, limits: &Limits) -> Option<String> {
+/// Returns the advice for a value of this length, if it exceeds `value-bytes-max`.
+pub(crate) fn too_long(bytes: u64, limits: &Limits) -> Option<String> {
     let max = limits.value_bytes_max;
     (bytes > max.into()).then(|| advice(LimitExceeded::Value { bytes: bytes as usize, max }))
 }

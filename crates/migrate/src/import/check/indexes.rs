@@ -4,7 +4,7 @@ use super::{Checker, definitions, fit};
 use crate::{
     import::{
         input::FileInput,
-        writer::{OnFailure, Operation, shown},
+        writer::{Operation, shown},
     },
     reader::Words,
 };
@@ -35,7 +35,7 @@ impl Checker<'_> {
             if !self.try_index_operation(&create) {
                 continue;
             }
-            if let Some(problem) = fit::problem(&create, self.limits, OnFailure::Stop) {
+            if let Some(problem) = fit::problem(&create, self.limits) {
                 self.refuse(problem);
             }
             self.checked.indexes += 1;
