@@ -179,6 +179,8 @@ pub struct Incoming {
     pub server: String,
     /// The cluster name.
     pub cluster: String,
+    /// The cluster id, or `None` if no server had one yet.
+    pub cluster_id: Option<String>,
     /// Index of the last log entry in the backup.
     pub entry: String,
     /// The slots that the backup covers.
@@ -212,6 +214,7 @@ impl Incoming {
             _ => REFUSED,
         };
         let cluster = infos().next().map(|info| info.cluster_name.clone()).unwrap_or_default();
+        let cluster_id = infos().find_map(|info| info.cluster_id.clone());
         let (prefer, request): (_, &[&str]) = match freshness {
             Freshness::Current => (Prefer::Follower, &["PONTOON", "BACKUP"]),
             Freshness::Stale => (Prefer::Any, &["PONTOON", "BACKUP", "STALE"]),
@@ -232,6 +235,7 @@ impl Incoming {
         Ok(Incoming {
             server,
             cluster,
+            cluster_id,
             entry,
             slots,
             node,

@@ -3,6 +3,7 @@
 
 pub mod archive;
 pub mod backup;
+mod backup_series;
 pub mod cert;
 pub mod client;
 pub mod cluster;

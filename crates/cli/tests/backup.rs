@@ -178,9 +178,10 @@ fn regular_backups_replace_the_oldest_ones() {
     let directory_name = directory.to_str().unwrap();
     let servers = cluster.addresses().join(",");
     let backup = ["backup", directory_name, "--keep", "1", "--servers", &servers];
-    fs::remove_file(succeed(&backup).trim_end()).expect("the directory is created");
+    // Earlier versions left the cluster id out of the name.
+    let unnamed = directory.join("pontoon-2026-01-01-00-00-00.backup");
+    fs::rename(succeed(&backup).trim_end(), unnamed).expect("the directory is created");
     assert!(fail(&backup[..2]).contains("is a directory: specify a file in it, or add --keep N"));
-    fs::write(directory.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();
     let written = succeed(&backup);
     let left: Vec<PathBuf> = fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(left, [Path::new(written.trim_end())]);
@@ -193,6 +194,25 @@ fn regular_backups_replace_the_oldest_ones() {
         let mut connection = cluster.connect(id);
         cluster.wait_until(&format!("server {id} knows of a backup"), || knows_of_a_backup(&mut connection));
     }
+}
+
+#[test]
+fn the_backups_of_another_cluster_with_the_same_name_are_kept() {
+    let clusters = [Cluster::start(1, &[]), Cluster::start(1, &[])];
+    let directory = clusters[0].path("backups");
+    let back_up = |cluster: &Cluster| {
+        assert_eq!(cluster.connect(1).ask("SET key value"), Reply::Ok);
+        cluster.run(&["backup", directory.to_str().unwrap(), "--keep", "1"])
+    };
+    let named = PathBuf::from(back_up(&clusters[0]).expect(0, &[]).stdout.trim_end());
+    let unnamed = directory.join("pontoon-2026-01-01-00-00-00.backup");
+    let unreadable = directory.join("pontoon-2026-01-02-00-00-00.backup");
+    fs::copy(&named, &unnamed).unwrap();
+    fs::write(&unreadable, "anyone's").unwrap();
+    let other = PathBuf::from(back_up(&clusters[1]).expect(0, &["leaves alone 3 of"]).stdout.trim_end());
+    assert!(named.exists() && unnamed.exists());
+    back_up(&clusters[0]).expect(0, &["leaves alone 2 of"]);
+    assert!(!unnamed.exists() && other.exists() && unreadable.exists());
 }
 
 fn knows_of_a_backup(connection: &mut Connection) -> bool {
@@ -368,7 +388,8 @@ fn the_data_of_a_suspect_is_never_used_silently() {
     let mut cluster = crate::consistency::diverged(2);
     cluster.wait_until("a mismatch", || cluster.run_at(2, &["status"]).stdout.contains("MISMATCH"));
     let (backups, data) = (cluster.path("backups"), cluster.data(2));
-    let old = backups.join("pontoon-2026-01-01-00-00-00.backup");
+    let id = &cluster.raft_info(2).unwrap()["raft_cluster_id"];
+    let old = backups.join(format!("pontoon-2026-01-01-00-00-00-{id}.backup"));
     fs::create_dir(&backups).unwrap();
     fs::write(&old, "a good one").unwrap();
     cluster

@@ -83,7 +83,8 @@ fn a_corrupt_key_is_reported_and_other_keys_keep_working() {
     });
     let backups = cluster.path("backups");
     fs::create_dir(&backups).unwrap();
-    fs::write(backups.join("pontoon-2026-01-01-00-00-00.backup"), "an old one").unwrap();
+    let id = &cluster.raft_info(1).unwrap()["raft_cluster_id"];
+    fs::write(backups.join(format!("pontoon-2026-01-01-00-00-00-{id}.backup")), "an old one").unwrap();
     expect(&cluster, &format!("backup backups --keep 1 --servers {servers}"), false, NAMED);
     assert_eq!(fs::read_dir(&backups).unwrap().count(), 2, "the new backup and the old one stay");
 

@@ -209,7 +209,12 @@ fn a_dead_shard_affects_only_its_slots_until_it_is_recovered() {
     cluster.run_at(1, &["put", "a", "1"]).expect(0, &["OK"]);
     assert_eq!(recovered.call(&["GET", "a"]), bulk("1"));
     assert_eq!(recovered.call(&["CONFIG", "GET", "value-bytes-max"]), array(&["value-bytes-max", "2097152"]));
-    cluster.run_at(1, &["backup", name(&backups), "--keep", "1"]).expect(0, &[".backup\n"]);
+    let back_up = || cluster.run_at(1, &["backup", name(&backups), "--keep", "1"]);
+    // Earlier versions left the cluster id out of the name.
+    let unnamed = backups.join("pontoon-2026-01-01-00-00-00.backup");
+    fs::rename(back_up().expect(0, &[".backup\n"]).stdout.trim_end(), &unnamed).unwrap();
+    back_up().expect(0, &[]);
+    assert!(!unnamed.exists());
 
     wait_until("it's healthy among single servers", || says("healthy: all servers are up"));
     (3..=4).for_each(|id| cluster.join(id));

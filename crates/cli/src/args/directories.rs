@@ -28,10 +28,10 @@ Examples:
 An existing FILE is replaced only once the backup is complete. When you write to `-`, check the exit \
 code of `pontoon`, or run `pontoon verify` on the result.
 
-With --keep, the command names the new file after the cluster and the time, prints its path, and \
-verifies it before removing old backups. If the new backup contains corrupt keys, nothing is removed \
-and the exit code is 1. Unrelated files are left alone, but clusters with the same name need \
-separate directories.
+With --keep, the command names the new file after the cluster, the time and the cluster id, prints its \
+path, and verifies it before removing old backups. If the new backup contains corrupt keys, nothing is \
+removed and the exit code is 1. Only backups with the same cluster id are removed, so those from before \
+a restore remain.
 
 The backup of a sharded cluster is a directory with one file per shard, unless you select a shard \
 with --shard.

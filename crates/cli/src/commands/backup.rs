@@ -3,33 +3,30 @@
 
 use std::{
     env,
-    fs::{self, DirBuilder},
+    fs::DirBuilder,
     io::{self, IsTerminal, Write},
     os::unix::fs::DirBuilderExt,
-    path::{Path, PathBuf},
-    time::{Instant, UNIX_EPOCH},
+    path::Path,
+    time::Instant,
 };
 
 use pontoon_archive::store::{Location, Scratch};
 use pontoon_cli_support::{
-    backup::{
-        Backup, Freshness, Incoming, PARTIAL, PartialDirectory, PartialFile, cannot_write, shard_files,
+    backup::{Backup, Freshness, Incoming, PartialDirectory, PartialFile, cannot_write, shard_files},
+    remote::{
+        info::{Row, answers},
+        shards::Shard,
     },
-    remote::{info::Row, shards::Shard},
-    terminal::{
-        failure::Failure,
-        output,
-        units::{ByteSize, utc},
-    },
+    terminal::{failure::Failure, output, units::ByteSize},
 };
 use pontoon_kv::Findings;
 use pontoon_resp::cluster::SlotRange;
 
-use super::directories::{check_findings, verify_backup, verify_named};
+use super::{
+    backup_series::Series,
+    directories::{check_findings, verify_backup, verify_named},
+};
 use crate::args::BackupArgs;
-
-/// Extension of the files in a directory of backups: `orders-2026-12-24-03-06-09.backup`.
-const EXTENSION: &str = ".backup";
 
 /// Extension of a backup directory in which some shards are missing.
 const INCOMPLETE: &str = "incomplete";
@@ -145,11 +142,13 @@ fn write_shards(
     freshness: Freshness,
     started: Instant,
 ) -> Result<(), Failure> {
-    let info = shards.iter().flat_map(|(_, rows)| rows).find_map(|(_, info)| info.as_ref().ok());
-    let cluster = file_name(info.map_or("pontoon", |info| &info.cluster_name));
+    let infos = || shards.iter().flat_map(|(_, rows)| answers(rows));
+    let known = infos().find_map(|(_, info)| Some((info.cluster_name.as_str(), info.cluster_id.as_deref()?)));
+    let (name, id) = known.unzip();
+    let series = keep.map(|keep| Series::new(path, name.unwrap_or_default(), id, keep)).transpose()?;
     // Incomplete backups share one name, so they can't fill the disk while a shard stays down.
-    let (target, incomplete) = match keep {
-        Some(_) => (path.join(new_name(&cluster)), path.join(format!("{cluster}.{INCOMPLETE}"))),
+    let (target, incomplete) = match &series {
+        Some(series) => (series.new_path(), series.undated_path().with_added_extension(INCOMPLETE)),
         None => (path.to_owned(), path.with_added_extension(INCOMPLETE)),
     };
     let failed = |error| cannot_write(&target.display().to_string(), &error);
@@ -176,36 +175,25 @@ fn write_shards(
         ))
     })?;
     let has_mismatch = directory.files.iter().any(|file| file.source.has_mismatch());
-    keep.map_or(Ok(()), |keep| replace_old(&target, &cluster, &findings, has_mismatch, keep))
+    series.map_or(Ok(()), |series| replace_old(&series, &target, &findings, has_mismatch))
 }
 
 /// Writes the backup to a new file in a directory, verifies it, and removes the oldest backups
 /// there.
 fn write_into(directory: &Path, backup: &mut Incoming, keep: u16) -> Result<u64, Failure> {
-    let cluster = file_name(&backup.cluster);
-    let path = directory.join(new_name(&cluster));
+    let series = Series::new(directory, &backup.cluster, backup.cluster_id.as_deref(), keep)?;
+    let path = series.new_path();
     let mut findings = Findings::default();
     let bytes = write_file(&path, backup, |partial| {
         findings = verify_backup(partial)?.findings;
         Ok(())
     })?;
-    replace_old(&path, &cluster, &findings, backup.has_mismatch(), keep).map(|()| bytes)
-}
-
-fn new_name(cluster: &str) -> String {
-    let time = utc(UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
-    format!("{cluster}-{}{EXTENSION}", time.trim_end_matches('Z').replace(['T', ':'], "-"))
+    replace_old(&series, &path, &findings, backup.has_mismatch()).map(|()| bytes)
 }
 
 /// Prints the new backup's path, and removes the oldest backups unless the new one contains corrupt
 /// keys or was taken during a mismatch.
-fn replace_old(
-    new: &Path,
-    cluster: &str,
-    findings: &Findings,
-    has_mismatch: bool,
-    keep: u16,
-) -> Result<(), Failure> {
+fn replace_old(series: &Series, new: &Path, findings: &Findings, has_mismatch: bool) -> Result<(), Failure> {
     output::print_line(new.display());
     // Old backups may have the last good values of corrupt keys.
     check_findings(
@@ -217,53 +205,21 @@ fn replace_old(
         output::print_warning("no old backups were removed, because the servers hold different data");
         return Ok(());
     }
-    let (directory, name) = new.parent().zip(new.file_name()).expect("the backup is in a directory");
-    remove_old(directory, cluster, &name.to_string_lossy(), keep.into()).map_err(|error| {
+    let directory = series.directory.display();
+    let others = series.remove_old(new).map_err(|error| {
         Failure::new(format_args!(
-            "the backup is complete, but old backups couldn't be removed from {}: {error}",
-            directory.display()
+            "the backup is complete, but old backups couldn't be removed from {directory}: {error}"
         ))
-    })
-}
-
-/// Encodes the name of a cluster for use in file names. Different names have different encodings.
-fn file_name(cluster: &str) -> String {
-    let part = |byte: u8| match byte {
-        b'-' | b'_' | b'.' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(byte).to_string(),
-        _ => format!("%{byte:02x}"),
-    };
-    cluster.bytes().map(part).collect()
-}
-
-/// Removes all but the newest `keep` backups of the cluster, and unfinished files that aren't newer
-/// than the removed backups. Always keeps `latest`.
-fn remove_old(directory: &Path, cluster: &str, latest: &str, keep: usize) -> io::Result<()> {
-    let mut names = Vec::new();
-    for entry in fs::read_dir(directory)? {
-        names.extend(entry?.file_name().into_string().ok());
+    })?;
+    if let Some(newest) = others.last() {
+        output::print_warning(format_args!(
+            "--keep leaves alone {} of the backups in {directory}, such as {newest}, because they are \
+             unreadable or come from another cluster with this name, as after a restore. Delete them when \
+             you no longer need them",
+            others.len()
+        ));
     }
-    names.retain(|name| name != latest && is_backup_of(cluster, complete_name(name)));
-    names.sort();
-    let complete = names.iter().filter(|name| !name.ends_with(PARTIAL));
-    // `latest` isn't in this list, because its name may not be the newest: the clock may have been
-    // wrong during an earlier backup.
-    let Some(newest_removed) = complete.rev().nth(keep - 1) else { return Ok(()) };
-    let mut removed = names.iter().filter(|name| *name <= newest_removed).map(|name| directory.join(name));
-    let remove = |path: PathBuf| if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    removed.try_for_each(remove)
-}
-
-/// Removes the extensions of an unfinished file, such as `.0a1b2c3d.partial`, from a name.
-fn complete_name(name: &str) -> &str {
-    let unfinished = name.strip_suffix(PARTIAL).and_then(|name| name.rsplit_once('.'));
-    unfinished.map_or(name, |(complete, _)| complete)
-}
-
-/// Whether `name` belongs to a complete backup of this cluster, as named by [`new_name`].
-fn is_backup_of(cluster: &str, name: &str) -> bool {
-    let time = name.strip_prefix(cluster).and_then(|rest| rest.strip_prefix('-')?.strip_suffix(EXTENSION));
-    let form = |time: &str| time.replace(|letter: char| letter.is_ascii_digit(), "0");
-    time.is_some_and(|time| form(time) == "0000-00-00-00-00-00")
+    Ok(())
 }
 
 /// Writes the backup to a temporary file, which replaces `path` if `check` accepts it.
@@ -278,48 +234,4 @@ fn write_file(
     check(&partial.path)?;
     partial.complete().map_err(failed)?;
     Ok(bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn clusters_with_different_names_have_different_files() {
-        assert_eq!(file_name("orders-eu_2.a"), "orders-eu_2.a");
-        assert_eq!(file_name("shop eu/é"), "shop%20eu%2f%c3%a9");
-        assert_ne!(file_name("shop eu"), file_name("shop_eu"));
-    }
-
-    #[test]
-    fn only_old_backups_of_the_same_cluster_are_removed() {
-        let directory = tempfile::tempdir().unwrap();
-        let names = || {
-            let names = fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name());
-            let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();
-            names.sort();
-            names
-        };
-        let backup = |cluster: &str, day: u32| format!("{cluster}-2026-12-{day:02}-03-00-00.backup");
-        let others = [
-            backup("orders-eu", 1),
-            backup("shop", 1),
-            "orders-2026.backup".to_string(),
-            "orders-2026-12-01-03-00-00.backup.zst".to_string(),
-            "notes".to_string(),
-        ];
-        let interrupted = [1, 4].map(|day| backup("orders", day) + ".0a1b2c3d" + PARTIAL);
-        let backups = [1, 2, 3, 4, 5].map(|day| backup("orders", day));
-        for name in others.iter().chain(&interrupted).chain(&backups) {
-            fs::write(directory.path().join(name), "").unwrap();
-        }
-        remove_old(directory.path(), "orders", &backups[4], 3).unwrap();
-        let mut left = [&others[..], &interrupted[1..], &backups[2..]].concat();
-        left.sort();
-        assert_eq!(names(), left);
-
-        // The clock used to be wrong, so the latest backup appears to be the oldest.
-        remove_old(directory.path(), "orders", &backups[2], 1).unwrap();
-        assert!(names().contains(&backups[2]) && !names().contains(&backups[4]));
-    }
 }
