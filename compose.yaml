@@ -90,6 +90,7 @@ services:
       AWS_REGION:
       AWS_ACCESS_KEY_ID:
       AWS_SECRET_ACCESS_KEY:
+      AWS_SESSION_TOKEN:
     volumes: ["archive:/backups", "spool:/spool", "secrets:/secrets:ro"]
     healthcheck: { disable: true }
 

@@ -26,6 +26,9 @@ class FaultyBucket(http.server.ThreadingHTTPServer):
         self.lists_directories = True
         # Called with the name of each object that is read. If it returns true, the connection is closed.
         self.on_read = lambda name: False
+        # Called with the method and the target of each request. It may return a status and an S3 error code.
+        self.refusal = lambda method, target: None
+        self.parts = {}
         os.environ.update(AWS_ENDPOINT=f"http://127.0.0.1:{self.server_port}", AWS_REGION="here", no_proxy="127.0.0.1")
         os.environ.update(AWS_ACCESS_KEY_ID="any", AWS_SECRET_ACCESS_KEY="any")
         threading.Thread(target=self.serve_forever, daemon=True).start()
@@ -58,6 +61,14 @@ class Handler(http.server.BaseHTTPRequestHandler):
     def log_message(self, *_):
         pass
 
+    def parse_request(self):
+        if not super().parse_request():
+            return False
+        if refusal := self.server.refusal(self.command, self.path):
+            self.body()
+            self.reply(refusal[0], f"<Error><Code>{refusal[1]}</Code></Error>".encode())
+        return not refusal
+
     def name(self):
         return urllib.parse.unquote(self.path.partition("?")[0]).removeprefix("/backups").strip("/")
 
@@ -76,6 +87,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_PUT(self):
         body = self.body()
+        if part := re.search(r"partNumber=(\d+)", self.path):
+            self.server.parts.setdefault(self.name(), {})[int(part[1])] = body
+            return self.reply(200)
         # A bucket with object lock requires both a checksum and its algorithm.
         checksum = base64.b64encode(hashlib.sha256(body).digest()).decode()
         if (self.headers["x-amz-sdk-checksum-algorithm"], self.headers["x-amz-checksum-sha256"]) != ("SHA256", checksum):
@@ -84,6 +98,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.reply(200)
 
     def do_POST(self):
+        if "upload" in self.path.partition("?")[2]:
+            self.body()
+            if parts := self.server.parts.pop(self.name(), None):
+                self.server.objects[self.name()] = b"".join(part for _, part in sorted(parts.items()))
+            return self.reply(200, b"<Result><UploadId>1</UploadId><ETag>1</ETag></Result>")
         names = re.findall("<Key>(.*?)</Key>", self.body().decode())
         for name in names:
             self.server.objects.pop(name, None)

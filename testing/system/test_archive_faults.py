@@ -288,6 +288,52 @@ def test_restore_survives_an_outage(run, short):
     assert len(served) == len(set(served)) > 1, "each object must be read exactly once"
 
 
+@both_forms()
+def test_upload_survives_throttling(run, short):
+    for key in range(17):
+        run.cluster.call(1, "SET", key, os.urandom(1 << 20))
+    refused, backup = collections.defaultdict(list), ["backup", URL, "--servers", run.cluster.address(1)]
+
+    def throttle(method, target):
+        """Outlasts the library's five attempts at every request, and in the long form ten minutes at one part."""
+        times = refused[method, target]
+        times.append(time.monotonic())
+        is_held = not short and "partNumber=2" in target and times[-1] < times[0] + 600
+        return (503, "SlowDown") if len(times) <= 5 or is_held else None
+
+    run.bucket.refusal = throttle
+    is_stored, text = run.pontoon(*backup)
+    assert is_stored and "throttling" in text, text
+    (run.cluster.directory / "stored").write_bytes(run.bucket.objects["orders"])
+    assert run.pontoon("verify", run.cluster.directory / "stored")[0]
+
+    run.bucket.refusal = lambda method, _: method == "PUT" and (400, "EntityTooLarge")
+    is_stored, text = run.pontoon(*backup)
+    assert not is_stored and "EntityTooLarge" in text and "retrying" not in text, text
+
+
+def test_retention_skips_cold_storage_and_reports_failures(run):
+    def refuse_cold(is_cold):
+        return lambda method, target: method == "GET" and "/base/" in target and is_cold(target) and (403, "InvalidObjectState")
+
+    def is_failing():
+        return run.times_ms() and "failing-retention" in str(run.cluster.call(1, "PONTOON", "DOCTOR"))
+
+    run.flags = ["--retention", "4s", "--base-interval", "1s"]
+    all_but_the_newest = refuse_cold(lambda target: not target.endswith(run.bucket.names("/base/")[-1]))
+    for refusal, advice in [
+        (refuse_cold(lambda _: True), "cold storage"),
+        (lambda method, _: method == "POST" and (501, "NotImplemented"), "AWS_DISABLE_BULK_DELETE"),
+    ]:
+        run.bucket.refusal = refusal
+        run.catch_up()
+        wait_for("the problem", is_failing)
+        assert advice in run.cluster.log("archiver")
+        oldest = run.bucket.names("/base/")[0]
+        run.bucket.refusal = all_but_the_newest
+        wait_for("retention", lambda: not is_failing() and oldest not in run.bucket.objects)
+
+
 def test_verify_tolerates_expiring_objects(run):
     run.flags = ["--retention", "3s", "--base-interval", "2s"]
     run.catch_up()

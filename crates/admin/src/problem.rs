@@ -160,6 +160,8 @@ pub enum Cause {
     OutdatedArchiver,
     /// An archiver can't store a base backup.
     FailingBaseBackup,
+    /// An archiver can't delete the objects that are older than its retention period.
+    FailingRetention,
     /// A standby is not responding, or lacks writes that are more than a few seconds old.
     LateStandby,
     /// A shard has no standby, although other shards do.

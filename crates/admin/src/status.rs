@@ -270,6 +270,9 @@ pub struct Archiver {
     pub feature_level_max: u32,
     /// Whether a base backup is due and the latest attempt has failed.
     pub is_base_failing: bool,
+    /// Whether the latest attempt to delete expired objects has failed.
+    #[serde(default)]
+    pub is_retention_failing: bool,
 }
 
 /// Whether a cluster's feature level can be raised.

@@ -28,7 +28,7 @@ use crate::{
     args::{InShard, ReadArgs},
     compression::decompress,
     encryption::{NO_KEY, PrivateKeys},
-    store::{Location, Store},
+    store::{COLD, Location, Store},
 };
 
 /// Maximum number of concurrent segment downloads. Most segments are small, so throughput is bound
@@ -57,13 +57,18 @@ pub(crate) enum ReadError {
     Corrupt(Failure),
     /// No private key fits the object's recipients.
     NoKey(Failure),
+    /// The object is in a storage class that can't be read directly.
+    Cold(Failure),
     /// The store or this machine has failed, or this binary doesn't support the object's format.
     Other(Failure),
 }
 
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Failure {
-        let (ReadError::Corrupt(failure) | ReadError::NoKey(failure) | ReadError::Other(failure)) = error;
+        let (ReadError::Corrupt(failure)
+        | ReadError::NoKey(failure)
+        | ReadError::Cold(failure)
+        | ReadError::Other(failure)) = error;
         failure
     }
 }
@@ -228,6 +233,7 @@ impl Archive {
             }
             ErrorKind::NotFound => ReadError::Corrupt(self.refuse(object, "it's listed, but doesn't exist")),
             NO_KEY => ReadError::NoKey(failure),
+            COLD => ReadError::Cold(failure),
             _ => ReadError::Other(failure),
         }
     }

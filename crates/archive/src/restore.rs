@@ -50,7 +50,7 @@ fn execute(archive: &Archive, mut plan: Plan, data: &Path) -> Result<(Restoring,
         match error {
             ReadError::Corrupt(_) => corrupt.push(plan.base),
             ReadError::NoKey(_) => locked.push(plan.base.recipients),
-            ReadError::Other(failure) => return Err(failure),
+            ReadError::Cold(failure) | ReadError::Other(failure) => return Err(failure),
         }
         let is_usable = |object: &Object| !corrupt.contains(object) && !locked.contains(&object.recipients);
         let Some(other) = plan_again(archive, &plan, is_usable)? else { return Err(error.into()) };
@@ -152,7 +152,7 @@ pub(crate) fn replay<S: Store>(
     archive.for_each_segment("replaying", &plan.segments, |object, read, progress| {
         let (origin, segment) = match read {
             Ok(read) => read,
-            Err(ReadError::Other(failure)) => return Err(failure),
+            Err(ReadError::Cold(failure) | ReadError::Other(failure)) => return Err(failure),
             Err(ReadError::Corrupt(failure)) if on_corruption == OnCorruption::Fail => return Err(failure),
             Err(error) => {
                 skipped.push((object.last.index, error));

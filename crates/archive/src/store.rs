@@ -17,6 +17,9 @@ use std::{
 
 use pontoon_cli_support::terminal::failure::Failure;
 
+/// The kind of the error for reading an object that is in cold storage, such as S3 Glacier.
+pub(crate) const COLD: io::ErrorKind = io::ErrorKind::ResourceBusy;
+
 /// The location of an archive or backup: a local path, or a URL such as `s3://bucket/orders`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {

@@ -23,13 +23,14 @@ pub(super) fn run(shared: &Shared) {
         name: format!("{}/{}", pontoon_os::host_name().unwrap_or_default(), process::id()),
         binary_version: env!("CARGO_PKG_VERSION").to_string(),
         feature_level_max: Levels::KNOWN.highest.0,
-        is_base_failing: false,
+        ..Archiver::default()
     };
     let mut due_at = Instant::now();
     while shared.pause(POLL_INTERVAL) {
         let is_base_failing = shared.progress.lock().is_base_failing;
         if is_base_failing != archiver.is_base_failing || Instant::now() >= due_at {
             archiver.is_base_failing = is_base_failing;
+            archiver.is_retention_failing = shared.progress.lock().is_retention_failing;
             due_at = Instant::now() + INTERVAL;
             announce(shared, &archiver);
         }

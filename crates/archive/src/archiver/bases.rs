@@ -134,7 +134,12 @@ fn verify_and_prepare(
 fn keep_up(shared: &Shared, retained: &mut Option<Retention>) -> Result<(), Failure> {
     let promised = shared.progress.lock().promised();
     // Never delete old objects while the newer ones can't be restored.
-    if check(shared, promised) { delete_old(shared, retained) } else { Ok(()) }
+    if !check(shared, promised) {
+        return Ok(());
+    }
+    let deleted = delete_old(shared, retained);
+    shared.progress.lock().is_retention_failing = deleted.is_err();
+    deleted
 }
 
 /// Checks that a restore would reach the `promised` entry, and raises the gap alert if not. Blocks
@@ -192,7 +197,7 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
         warn!("keeping expired objects because the servers are down or their data has diverged");
         return Ok(());
     }
-    match archive.check_bytes(&retention.base) {
+    match check_oldest_readable(archive, &bases, &retention.base) {
         Ok(()) => {}
         Err(ReadError::Corrupt(reason)) => {
             error!(%reason, "a base backup is corrupt, so older objects are being kept");
@@ -221,6 +226,19 @@ fn delete_old(shared: &Shared, done: &mut Option<Retention>) -> Result<(), Failu
     info!(oldest = %retention.base.last, "deleted expired objects");
     *done = Some(retention);
     Ok(())
+}
+
+/// Verifies the oldest base backup from `first` on that isn't in cold storage. For those that are,
+/// the listing has confirmed the size, and the store the checksum of the upload.
+fn check_oldest_readable(archive: &Archive, bases: &[Object], first: &Object) -> Result<(), ReadError> {
+    let mut checked = archive.check_bytes(first);
+    for base in bases.iter().filter(|base| base.position() > first.position()) {
+        if !matches!(checked, Err(ReadError::Cold(_))) {
+            break;
+        }
+        checked = archive.check_bytes(base);
+    }
+    checked
 }
 
 /// Finds a child shard that needs the objects about to be deleted in order to restore cluster time

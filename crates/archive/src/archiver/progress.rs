@@ -32,6 +32,8 @@ pub(super) struct Progress {
     pub(super) is_base_requested: bool,
     /// Whether a base backup is due and the latest attempt to make or upload it has failed.
     pub(super) is_base_failing: bool,
+    /// Whether the latest attempt to delete expired objects has failed.
+    pub(super) is_retention_failing: bool,
     /// Whether the latest listing failed, in which case new segments don't count as restorable.
     is_unlisted: bool,
     /// A timeline that the reader must leave.

@@ -1,8 +1,9 @@
 //! An object store backed by Amazon S3 or a compatible service.
 
+mod errors;
+
 use std::{
     env,
-    error::Error as _,
     fs::File,
     io::{self, ErrorKind, Read, Write},
     os::unix::fs::FileExt,
@@ -14,16 +15,16 @@ use std::{
 use bytes::{Buf, Bytes};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{
-    ClientConfigKey, ClientOptions, Error, MultipartId, ObjectStore, ObjectStoreExt, RetryConfig,
+    ClientConfigKey, ClientOptions, Error, MultipartId, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     multipart::MultipartStore,
     path::Path,
 };
 use parking_lot::Mutex;
-use pontoon_cli_support::remote::connection::is_unknown_issuer;
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use tokio::runtime::{Builder, Runtime};
 
+use self::errors::{Fault, advised, advised_for_delete};
 use super::Store;
 
 /// Larger objects are sent and read in parts of this size.
@@ -31,10 +32,11 @@ const PART_BYTES: u64 = 16 << 20;
 /// S3's limit on parts per upload. Objects over 156 GiB need larger parts to stay within it.
 const PARTS_MAX: u64 = 10_000;
 
-/// Retries per request. Immediate failures use them up in about two seconds, so misconfiguration is
-/// reported quickly. On top of this, the archiver retries its writes indefinitely.
+/// The library's retries per request. Immediate failures use them up in about two seconds, so
+/// misconfiguration is reported quickly. [`Bucket::retry`] takes over from there.
 const RETRIES_MAX: usize = 4;
-/// Retry budget for requests other than uploads. Must exceed [`SILENCE_MAX`].
+/// Time limit for those retries. It must exceed [`SILENCE_MAX`], but stay below five minutes,
+/// because they reuse the request's signature.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
 /// Read timeout for requests other than uploads. Their total duration is practically unlimited, so
@@ -49,11 +51,11 @@ const REQUEST_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// 30 s, because reqwest turns on TCP keepalive and `TCP_USER_TIMEOUT`.
 const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 16 << 10;
 
-/// How long reads are retried during an outage, provided that an earlier read has succeeded.
-const OUTAGE_MAX: Duration = Duration::from_secs(600);
-const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
-
-const CREDENTIALS: &str = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their permissions";
+/// How long a request is retried while the store is throttling or down.
+const OUTAGE_MAX: Duration = Duration::from_secs(900);
+/// The pause between those retries doubles within this range.
+const OUTAGE_PAUSE_MIN: Duration = Duration::from_millis(500);
+const OUTAGE_PAUSE_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct Bucket {
@@ -69,10 +71,10 @@ pub(super) struct Bucket {
     contact: Mutex<Contact>,
 }
 
-/// The outcome of the latest reads.
+/// The outcome of the latest requests.
 #[derive(Debug, Clone, Copy)]
 enum Contact {
-    /// No read has succeeded yet, so the configuration may be wrong.
+    /// No request has succeeded yet, so the configuration may be wrong.
     Unproven,
     Working,
     Interrupted,
@@ -123,49 +125,52 @@ impl Bucket {
         path.strip_prefix(self.prefix.as_ref()).unwrap_or(path).trim_start_matches('/')
     }
 
-    fn wait<T>(&self, request: impl Future<Output = Result<T, Error>>) -> io::Result<T> {
-        self.runtime.block_on(request).map_err(advised)
+    /// Waits for a request, and retries it while the store is throttling or down.
+    fn request<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> io::Result<T> {
+        self.retry(|| self.runtime.block_on(request()).map_err(|error| (Fault::of(&error), advised(error))))
     }
 
-    /// Waits for a read, and retries it during an outage.
-    fn read<T>(&self, request: impl AsyncFn() -> Result<T, Error>) -> io::Result<T> {
+    /// Like [`Bucket::request`], for an upload of this size.
+    fn upload<T>(&self, bytes: u64, request: impl AsyncFn() -> Result<T, Error>) -> io::Result<T> {
+        let time_max = self.silence_max + Duration::from_secs(bytes / UPLOAD_BYTES_PER_SECOND_MIN);
+        self.retry(|| {
+            let Ok(result) = self.runtime.block_on(async { tokio::time::timeout(time_max, request()).await })
+            else {
+                let time = humantime::format_duration(time_max);
+                let text = format!(
+                    "an upload of {bytes} bytes wasn't confirmed within {time}: check the network connection \
+                     to the bucket"
+                );
+                return Err((Fault::Outage, io::Error::new(ErrorKind::TimedOut, text)));
+            };
+            result.map_err(|error| (Fault::of(&error), advised(error)))
+        })
+    }
+
+    fn retry<T>(&self, attempt: impl Fn() -> Result<T, (Fault, io::Error)>) -> io::Result<T> {
         let mut first_failure = None;
+        let mut pause = OUTAGE_PAUSE_MIN;
         loop {
-            let error = match self.runtime.block_on(request()) {
+            let (fault, error) = match attempt() {
                 Ok(result) => {
                     *self.contact.lock() = Contact::Working;
                     return Ok(result);
                 }
-                Err(error @ Error::Generic { .. }) => advised(error),
-                Err(error) => return Err(advised(error)),
+                Err(failure) => failure,
             };
             let is_overdue = first_failure.get_or_insert_with(Instant::now).elapsed() >= OUTAGE_MAX;
-            match &mut *self.contact.lock() {
-                Contact::Unproven => return Err(error),
+            match (fault, &mut *self.contact.lock()) {
+                (Fault::Permanent, _) | (Fault::Outage, Contact::Unproven) => return Err(error),
                 _ if is_overdue => return Err(error),
-                Contact::Interrupted => {}
-                contact @ Contact::Working => {
+                (_, Contact::Interrupted) => {}
+                (_, contact) => {
                     *contact = Contact::Interrupted;
                     report_outage(&error);
                 }
             }
-            thread::sleep(OUTAGE_PAUSE);
+            thread::sleep(pause);
+            pause = OUTAGE_PAUSE_MAX.min(2 * pause);
         }
-    }
-
-    /// Waits for an upload of this size.
-    fn upload<T>(&self, bytes: u64, request: impl Future<Output = Result<T, Error>>) -> io::Result<T> {
-        let time_max = self.silence_max + Duration::from_secs(bytes / UPLOAD_BYTES_PER_SECOND_MIN);
-        let Ok(result) = self.runtime.block_on(async { tokio::time::timeout(time_max, request).await })
-        else {
-            let time = humantime::format_duration(time_max);
-            let text = format!(
-                "an upload of {bytes} bytes wasn't confirmed within {time}: check the network connection \
-                 to the bucket"
-            );
-            return Err(io::Error::new(ErrorKind::TimedOut, text));
-        };
-        result.map_err(advised)
     }
 
     fn put_parts(&self, path: &Path, id: &MultipartId, contents: &File, bytes: u64) -> io::Result<()> {
@@ -173,10 +178,15 @@ impl Bucket {
         let mut parts = Vec::new();
         for start in (0..bytes).step_by(part_bytes as usize) {
             let length = part_bytes.min(bytes - start);
-            let part = read_part(contents, start, length)?.into();
-            parts.push(self.upload(length, self.part_client.put_part(path, id, parts.len(), part))?);
+            let part = read_part(contents, start, length)?;
+            let number = parts.len();
+            parts.push(
+                self.upload(length, async || {
+                    self.part_client.put_part(path, id, number, part.clone()).await
+                })?,
+            );
         }
-        self.wait(self.client.complete_multipart(path, id, parts)).map(drop)
+        self.request(async || self.client.complete_multipart(path, id, parts.clone()).await).map(drop)
     }
 }
 
@@ -185,15 +195,14 @@ impl Store for Bucket {
         let path = self.path(name);
         let bytes = contents.metadata()?.len();
         if bytes <= PART_BYTES {
-            return self
-                .upload(bytes, self.put_client.put(&path, read_part(contents, 0, bytes)?.into()))
-                .map(drop);
+            let whole = read_part(contents, 0, bytes)?;
+            return self.upload(bytes, async || self.put_client.put(&path, whole.clone()).await).map(drop);
         }
-        let id = self.wait(self.client.create_multipart(&path))?;
+        let id = self.request(async || self.client.create_multipart(&path).await)?;
         let result = self.put_parts(&path, &id, contents, bytes);
         if result.is_err() {
             // If the abort fails too, the parts remain until a bucket lifecycle rule removes them.
-            let _ = self.wait(self.client.abort_multipart(&path, &id));
+            let _ = self.runtime.block_on(self.client.abort_multipart(&path, &id));
         }
         result
     }
@@ -203,10 +212,10 @@ impl Store for Bucket {
         if path.as_ref().is_empty() {
             return Ok(None);
         }
-        match self.runtime.block_on(self.client.head(&path)) {
+        match self.request(async || self.client.head(&path).await) {
             Ok(object) => Ok(Some(object.size)),
-            Err(Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(advised(error)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
@@ -216,7 +225,7 @@ impl Store for Bucket {
 
     fn list(&self, directory: &str, after: Option<&str>, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
         let directory = self.path(directory);
-        let objects: Vec<(Path, u64)> = self.read(async || {
+        let objects: Vec<(Path, u64)> = self.request(async || {
             let objects = match after {
                 Some(after) => self.client.list_with_offset(Some(&directory), &self.path(after)),
                 None => self.client.list(Some(&directory)),
@@ -232,13 +241,14 @@ impl Store for Bucket {
 
     fn directories(&self, directory: &str) -> io::Result<Vec<String>> {
         let listed =
-            self.read(async || self.client.list_with_delimiter(Some(&self.path(directory))).await)?;
+            self.request(async || self.client.list_with_delimiter(Some(&self.path(directory))).await)?;
         Ok(listed.common_prefixes.iter().filter_map(|path| Some(path.filename()?.to_owned())).collect())
     }
 
     fn delete(&self, names: Vec<String>) -> io::Result<()> {
         let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-        self.wait(async {
+        // Waiting for an outage would delay base backups, and the next deletion catches up.
+        let deleted = self.runtime.block_on(async {
             let mut results = self.client.delete_stream(stream::iter(paths).boxed());
             while let Some(result) = results.next().await {
                 if !matches!(result, Err(Error::NotFound { .. })) {
@@ -246,7 +256,8 @@ impl Store for Bucket {
                 }
             }
             Ok(())
-        })
+        });
+        deleted.map_err(advised_for_delete)
     }
 }
 
@@ -255,8 +266,9 @@ impl Read for Download<'_> {
         if self.part.is_empty() && self.next < self.bytes {
             let end = self.bytes.min(self.next + PART_BYTES);
             self.part = Bytes::new();
-            self.part =
-                self.bucket.read(async || self.bucket.client.get_range(&self.path, self.next..end).await)?;
+            self.part = self
+                .bucket
+                .request(async || self.bucket.client.get_range(&self.path, self.next..end).await)?;
             self.next = end;
         }
         (&mut self.part).reader().read(out)
@@ -277,12 +289,11 @@ fn client(
             options = options.with_config(key, value.to_string_lossy());
         }
     }
-    let (options, retry_timeout) = match read_timeout {
-        Some(timeout) => (options.with_read_timeout(timeout), RETRY_TIME),
-        // A part that breaks after minutes is retried, too. Otherwise the whole object would be.
-        None => (options.with_read_timeout_disabled(), REQUEST_TIME_MAX),
+    let options = match read_timeout {
+        Some(timeout) => options.with_read_timeout(timeout),
+        None => options.with_read_timeout_disabled(),
     };
-    let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout, ..RetryConfig::default() };
+    let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIME, ..RetryConfig::default() };
     let builder = builder
         .clone()
         .with_client_options(options.with_timeout(REQUEST_TIME_MAX))
@@ -298,12 +309,28 @@ fn client(
             return Err(io::Error::other("AWS_ENDPOINT must be an address such as https://HOST:PORT"));
         }
     }
+    let in_headers = [
+        ("AWS_ACCESS_KEY_ID", AmazonS3ConfigKey::AccessKeyId),
+        ("AWS_SESSION_TOKEN", AmazonS3ConfigKey::Token),
+        ("AWS_REGION", AmazonS3ConfigKey::Region),
+    ];
+    for (name, key) in in_headers {
+        // The library would panic here, too.
+        if builder.get_config_value(&key).is_some_and(|value| HeaderValue::from_str(&value).is_err()) {
+            return Err(io::Error::other(format!(
+                "{name} contains a line break or another control character: remove it"
+            )));
+        }
+    }
     builder.build().map_err(advised)
 }
 
 /// Reports an outage to the log if there is one (in the archiver), or else to stderr.
 fn report_outage(reason: &io::Error) {
-    let text = format!("a read failed; retrying for up to {}", humantime::format_duration(OUTAGE_MAX));
+    let text = format!(
+        "a request to the bucket failed; retrying for up to {}",
+        humantime::format_duration(OUTAGE_MAX)
+    );
     if tracing::dispatcher::has_been_set() {
         tracing::warn!(%reason, "{text}");
     } else {
@@ -311,37 +338,10 @@ fn report_outage(reason: &io::Error) {
     }
 }
 
-fn read_part(file: &File, start: u64, bytes: u64) -> io::Result<Vec<u8>> {
+fn read_part(file: &File, start: u64, bytes: u64) -> io::Result<PutPayload> {
     let mut part = vec![0; bytes as usize];
     file.read_exact_at(&mut part, start)?;
-    Ok(part)
-}
-
-/// Converts a client error, adding advice for the operator and the root cause.
-fn advised(error: Error) -> io::Error {
-    let mut text = error.to_string();
-    let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
-    if let Some(cause) = cause.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
-        text = format!("{text}: {cause}");
-    }
-    let kind = if matches!(error, Error::NotFound { .. }) { ErrorKind::NotFound } else { ErrorKind::Other };
-    let advice = match error {
-        Error::NotFound { .. } => {
-            "the bucket or the object doesn't exist: create the bucket, or correct the URL".into()
-        }
-        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
-            format!("access is denied: {CREDENTIALS}")
-        }
-        _ if is_unknown_issuer(&error) => {
-            "the server's certificate isn't trusted: set SSL_CERT_FILE to its CA certificate file".into()
-        }
-        // The library doesn't classify listing errors.
-        _ => format!(
-            "the request failed: check that the bucket exists and that AWS_ENDPOINT and AWS_REGION are \
-             correct, then {CREDENTIALS}"
-        ),
-    };
-    io::Error::new(kind, format!("{advice} ({})", text.replace('\n', " ")))
+    Ok(part.into())
 }
 
 #[cfg(test)]

@@ -349,6 +349,13 @@ fn add_disk(exposition: &mut Exposition, service: &Service) {
         service.diagnostics.archive.state().map(|archive| (Vec::new(), archive.lag.as_secs_f64())),
     );
     exposition.gauges(
+        "pontoon_archive_retention_failing",
+        "1 if an archiver can't delete its expired objects. Absent without an archiver.",
+        service.diagnostics.archive.state().map(|archive| {
+            (Vec::new(), u64::from(archive.archivers.iter().any(|archiver| archiver.is_retention_failing)))
+        }),
+    );
+    exposition.gauges(
         "pontoon_archive_gap_timestamp_seconds",
         "Unix time at which the archiver last found a gap or a corrupt object, or 0 if never.",
         service.core.members().cluster.archive.map(|record| (Vec::new(), record.gap_unix_ms / 1000)),

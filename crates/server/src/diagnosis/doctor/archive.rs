@@ -57,6 +57,15 @@ impl ArchiveState {
             );
             add(Cause::FailingBaseBackup, sentence, "pontoon history URL");
         }
+        if let Some(names) =
+            Archiver::name_all(self.archivers.iter().filter(|archiver| archiver.is_retention_failing))
+        {
+            let sentence = format!(
+                "The {names} failed to enforce --retention. Until a retry succeeds, the archive keeps \
+                 growing and deleted data stays in it. Check the archiver's log."
+            );
+            add(Cause::FailingRetention, sentence, "pontoon history URL");
+        }
         problems
     }
 }
