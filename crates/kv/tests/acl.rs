@@ -2,7 +2,7 @@
 
 use ::bytes::Bytes;
 use pontoon_kv::{
-    Change, Command, Outcome, Reply,
+    Change, Command, FeatureLevel, Outcome, Reply,
     acl::{DEFAULT_USER, Denied, User, UserChange, hash_password, hash_passwords},
     fuzz,
 };
@@ -391,4 +391,13 @@ fn a_script_checks_keys_behind_maxcount_from_level_2_on() {
         let script = command("EVAL \"return redis.pcall(unpack(ARGV))\" 0 XREAD MAXCOUNT 1 STREAMS b 0");
         assert_eq!(run(&mut group, "anna", script), Reply::Error(error.into()));
     }
+}
+
+#[test]
+fn an_empty_category_needs_level_4_but_a_missing_command_does_not() {
+    let mut frozen = Group::at_level(FeatureLevel(3));
+    assert_eq!(set_user(&mut frozen, "anna -replicaof -client|pause"), Outcome::Done);
+    let unknown = error(set_user(&mut frozen, "anna -@nope"));
+    assert_eq!(error(set_user(&mut frozen, "anna -@array")), unknown.replace("nope", "array"));
+    assert_eq!(set_user(&mut Group::new(), "anna -@array"), Outcome::Done);
 }

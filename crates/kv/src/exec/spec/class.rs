@@ -146,15 +146,37 @@ bitflags! {
         const FAST = 1 << 22;
         /// All commands that are not in `FAST`.
         const SLOW = 1 << 23;
+        /// Redis's array commands.
+        const ARRAY = 1 << 24;
+        /// Redis's count-min sketch commands.
+        const CMS = 1 << 25;
+        /// Redis's cuckoo filter commands.
+        const CUCKOO = 1 << 26;
+        /// Redis's t-digest commands.
+        const TDIGEST = 1 << 27;
+        /// Redis's time series commands.
+        const TIMESERIES = 1 << 28;
+        /// Redis's top-k commands.
+        const TOPK = 1 << 29;
     }
 }
 
 impl Categories {
+    /// The categories in which Pontoon has no commands. They exist so that Redis's users can be
+    /// recreated with all of their rules.
+    const EMPTY: Categories = Categories::ARRAY
+        .union(Categories::CMS)
+        .union(Categories::CUCKOO)
+        .union(Categories::TDIGEST)
+        .union(Categories::TIMESERIES)
+        .union(Categories::TOPK);
+
     /// The categories that exist at a feature level.
     pub fn at_level(level: FeatureLevel) -> Categories {
         let mut categories = Categories::all();
         categories.set(Categories::SEARCH, level.rules().search);
         categories.set(Categories::BLOOM, level.rules().bloom_filters);
+        categories.set(Categories::EMPTY, level.rules().empty_categories);
         categories
     }
 

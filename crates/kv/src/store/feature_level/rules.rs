@@ -36,6 +36,7 @@ const LEVEL_1: Rules = Rules {
     lists_modules: false,
     search: false,
     bloom_filters: false,
+    empty_categories: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -73,6 +74,7 @@ const LEVEL_4: Rules = Rules {
     revision: Some(1),
     // Open, so raise the revision with every change to a write's result or step count.
     is_frozen: false,
+    empty_categories: true,
     ..LEVEL_3
 };
 
@@ -116,6 +118,8 @@ pub struct Rules {
     pub search: bool,
     /// Whether Bloom filters and the `@bloom` ACL category exist.
     pub bloom_filters: bool,
+    /// Whether ACL rules can name the categories of the Redis types that Pontoon lacks.
+    pub empty_categories: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so

@@ -13,6 +13,7 @@ use super::{
     Action, Reject, command_info,
     dispatch::change,
     table::{Handler, ServerCommand, command, container, find_server_command, help, resolve},
+    unsupported,
     words::{bulk, integer, text},
 };
 use crate::client::{first_users, service::Service, state::ConnectionState};
@@ -97,12 +98,23 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
     // Check the rules here: the state machine gets passwords only as hashes, and doesn't know all
     // commands. So it would miss some errors.
     for rule in rules {
-        if let [sign @ (b'+' | b'-'), command @ ..] = &rule[..] {
-            check_command(command, *sign == b'+', level).map_err(|error| {
-                let rule = String::from_utf8_lossy(rule);
-                Reject::Other(format!("ERR Error in ACL SETUSER modifier '{rule}': {error}"))
-            })?;
-        }
+        let checked = match &rule[..] {
+            [b'+', name @ ..] if unsupported::contains(&text(name)) => {
+                Err("Pontoon doesn't have this command, so leave the rule out".to_string())
+            }
+            [b'+', name @ ..] => check_command(name, true, level).map_err(|error| error.to_string()),
+            // A denial is kept in case the command appears, after an upgrade or in a later version.
+            // Every version stores any command name, so only categories depend on the level.
+            [b'-', name @ ..] if unsupported::contains(&text(name)) => Ok(()),
+            [b'-', name @ ..] => {
+                check_command(name, false, Levels::KNOWN.highest).map_err(|error| error.to_string())
+            }
+            _ => Ok(()),
+        };
+        checked.map_err(|error| {
+            let rule = String::from_utf8_lossy(rule);
+            Reject::Other(format!("ERR Error in ACL SETUSER modifier '{rule}': {error}"))
+        })?;
     }
     let mut changed = Users::clone(&users);
     // The core refuses the rules of a later level, with better advice than a syntax error.

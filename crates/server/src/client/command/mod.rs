@@ -35,6 +35,7 @@ mod slots;
 mod table;
 pub(crate) mod tracking;
 mod transaction;
+mod unsupported;
 mod words;
 
 use bytes::Bytes;
