@@ -218,6 +218,11 @@ impl<S: Store> Machine<S> {
         Some(ClusterTime(self.next_due_ms())).filter(|next| next.0 < u64::MAX)
     }
 
+    /// The cluster time before which every expired key has been removed. It may be in the future.
+    pub fn reaped_until(&self) -> ClusterTime {
+        ClusterTime(self.expiry.reached_ms())
+    }
+
     fn next_due_ms(&self) -> u64 {
         let expiry_ms = if self.is_importing { u64::MAX } else { self.expiry.next_ms() };
         expiry_ms.min(self.indexes.next_work_ms())

@@ -22,7 +22,8 @@ Examples:
   pontoon copy redis://127.0.0.1:7101 --match 'user:42:*'
   pontoon copy redis://127.0.0.1:7101 --match 'cart:*' --databases 0,3 --replace
 
-Exit codes: 0 every matching key was copied or already existed; 1 a failure, or no matching keys.")]
+Exit codes: 0 every matching key was copied or already existed; 1 a failure, no matching keys, or a \
+matching timer fired on the source.")]
 pub struct CopyArgs {
     /// Server to copy from, such as a restored backup: redis://HOST:PORT, or rediss:// for TLS
     #[arg(value_name = "URL")]

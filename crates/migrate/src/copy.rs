@@ -6,6 +6,7 @@
 
 mod staging;
 mod target;
+mod timers;
 
 use std::{collections::BTreeSet, os::unix::ffi::OsStrExt, slice};
 
@@ -15,12 +16,13 @@ use pontoon_cli_support::terminal::{
     output::print_line,
     progress::{Progress, Unit},
 };
-use pontoon_kv::{Database, glob};
+use pontoon_kv::{Database, EXPIRY_STREAM, glob};
 use pontoon_resp::{ErrorCode, Reply};
 
 use self::{
     staging::Staging,
     target::{Pending, Target},
+    timers::Mark,
 };
 use crate::{
     args::CopyArgs,
@@ -29,7 +31,7 @@ use crate::{
     source::Source,
 };
 
-/// Maximum number of already existing keys to report individually.
+/// Maximum number of existing keys, and of fired timers, to report individually.
 const NAMED_MAX: u64 = 10;
 
 /// The result for one key.
@@ -48,14 +50,18 @@ struct Copier<'a> {
     copied: u64,
     existing: u64,
     failed: u64,
+    /// Matching timers that fired on the source, and whose records weren't copied.
+    fired: u64,
+    /// Whether the current database's expiry stream has been copied.
+    has_copied_stream: bool,
 }
 
 /// Copies the matching keys and prints the totals.
 ///
 /// # Errors
 ///
-/// Fails if either side is unreachable, no key matches, or any key is rejected. A rejected key
-/// doesn't stop the others from being copied.
+/// Fails if either side is unreachable, no key matches, any key is rejected, or a timer may be
+/// lost. A rejected key doesn't stop the others from being copied.
 pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     let source = Source::new(&args.url, &args.source)?;
     let mut reader = Reader::of_source(&source)?;
@@ -72,13 +78,38 @@ pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     if reader.is_shard()? {
         progress.println(&format!("warning: if {source} is one of several shards, copy from each of them"));
     }
+    let recording = timers::recording_databases(&mut reader)?;
     let mut scanner = Scanner::new(reader, &progress)?;
-    let mut copier = Copier { args, target, progress: &progress, copied: 0, existing: 0, failed: 0 };
-    let result = databases.into_iter().try_for_each(|database| copier.copy_database(&mut scanner, database));
-    let Copier { copied, existing, failed, .. } = copier;
+    let mut copier = Copier {
+        args,
+        target,
+        progress: &progress,
+        copied: 0,
+        existing: 0,
+        failed: 0,
+        fired: 0,
+        has_copied_stream: false,
+    };
+    let result = databases.into_iter().try_for_each(|database| {
+        copier.select(&mut scanner, database)?;
+        if recording.contains(&database) {
+            copier.copy_timers(&mut scanner)
+        } else {
+            copier.copy_keys(&mut scanner)
+        }
+    });
+    let Copier { copied, existing, failed, fired, .. } = copier;
+    let failed = failed + fired;
     drop(progress);
     print_line(format_args!("keys copied: {copied}, skipped (already exist): {existing}, failed: {failed}"));
     result?;
+    if fired > 0 {
+        return Err(Failure::new(format_args!(
+            "{fired} matching timers fired on {source} during the copy, so they may never fire in the \
+             cluster: handle their entries in the source's {EXPIRY_STREAM}, or move the data with `pontoon \
+             export` and `pontoon import`, which keep every timer"
+        )));
+    }
     match (copied + existing, failed) {
         (0, 0) => Err(Failure::new(format_args!(
             "no matching keys on {source}: check --match and, for a restored server, the restore point"
@@ -91,18 +122,39 @@ pub fn run(args: &CopyArgs) -> Result<(), Failure> {
 }
 
 impl Copier<'_> {
-    fn copy_database(&mut self, scanner: &mut Scanner, database: u64) -> Result<(), Failure> {
+    fn select(&mut self, scanner: &mut Scanner, database: u64) -> Result<(), Failure> {
         scanner.reader.select(database).map_err(|failure| {
             Failure::new(format_args!("{failure}; if it has no database {database}, set --databases"))
         })?;
         self.target.database = database;
+        self.has_copied_stream = false;
+        Ok(())
+    }
+
+    /// Copies a database that records its expired keys, and reports the timers that it may miss.
+    fn copy_timers(&mut self, scanner: &mut Scanner) -> Result<(), Failure> {
+        let before_backlog = Mark::at_end(&mut scanner.reader)?;
+        timers::await_backlog(&mut scanner.reader, self.progress)?;
+        let after_backlog = Mark::at_end(&mut scanner.reader)?;
+        self.copy_keys(scanner)?;
+        timers::await_backlog(&mut scanner.reader, self.progress)?;
+        let kept = if self.has_copied_stream { after_backlog } else { before_backlog };
+        kept.visit_later(&mut scanner.reader, |key| {
+            if self.is_wanted(key) {
+                self.fired += 1;
+                if self.fired <= NAMED_MAX {
+                    self.report(key, "the timer fired on the source during the copy");
+                }
+            }
+        })
+    }
+
+    fn copy_keys(&mut self, scanner: &mut Scanner) -> Result<(), Failure> {
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
             let mut keys = scanner.reader.scan(&mut cursor)?;
             let scanned = keys.len() as u64;
-            keys.retain(|key| {
-                self.args.patterns.iter().any(|pattern| glob::matches(pattern.as_bytes(), key))
-            });
+            keys.retain(|key| self.is_wanted(key));
             let mut pending = Pending::default();
             let found = scanner.find(keys)?;
             let large = scanner.dump_small(found, |mut restore| {
@@ -158,21 +210,29 @@ impl Copier<'_> {
         Ok(())
     }
 
+    fn is_wanted(&self, key: &[u8]) -> bool {
+        self.args.patterns.iter().any(|pattern| glob::matches(pattern.as_bytes(), key))
+    }
+
+    fn report(&self, key: &[u8], text: &str) {
+        self.progress.println(&format!("database {}, key {}: {text}", self.target.database, quoted(key)));
+    }
+
     fn count(&mut self, key: &[u8], outcome: Outcome) {
-        let report = |text: &str| {
-            self.progress.println(&format!("database {}, key {}: {text}", self.target.database, quoted(key)))
-        };
         match outcome {
-            Outcome::Copied => self.copied += 1,
+            Outcome::Copied => {
+                self.copied += 1;
+                self.has_copied_stream |= key == EXPIRY_STREAM.as_bytes();
+            }
             Outcome::Exists => {
                 self.existing += 1;
                 if self.existing <= NAMED_MAX {
-                    report("already exists; use --replace to overwrite it");
+                    self.report(key, "already exists; use --replace to overwrite it");
                 }
             }
             Outcome::Failed(reason) => {
                 self.failed += 1;
-                report(&reason);
+                self.report(key, &reason);
             }
         }
         self.progress.note(format!("({} copied)", self.copied));

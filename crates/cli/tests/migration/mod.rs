@@ -15,6 +15,8 @@ mod indexes;
 mod modules;
 mod round_trip;
 mod server;
+mod timers;
+mod users;
 mod versions;
 
 use std::process::Command;

@@ -79,6 +79,11 @@ impl ExpiryIndex {
         self.soon_ms.first().map_or(self.later_ms, |first| self.later_ms.min(*first))
     }
 
+    /// Like [`ExpiryIndex::next_ms`], but also advances while the reaper works through a backlog.
+    pub(crate) fn reached_ms(&self) -> u64 {
+        self.next_ms().max(parse_expiry_key(&self.next).map_or(0, |(wake_ms, _)| wake_ms))
+    }
+
     /// Removes expired keys and returns how many. Examines up to `keys_max` keys, plus one per
     /// expiry set by this entry so that the reaper keeps up. Stops after
     /// [`reaper::ENTRY_STEPS_MAX`].

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::{Database, ExpiryStream, IndexSummary, Keyspace};
+use pontoon_kv::{ClusterTime, Database, ExpiryStream, IndexSummary, Keyspace};
 use serde::Serialize;
 
 use crate::net::text::escape;
@@ -54,6 +54,9 @@ pub struct Status {
     pub core_due: Option<Instant>,
     /// Expired keys that were removed since the server started.
     pub expired_keys: u64,
+    /// The cluster time before which every expired key has been removed. `None` until the first
+    /// entry is applied.
+    pub reaped_until: Option<ClusterTime>,
     /// Expired keys that couldn't be added to their stream since the server started.
     pub unrecorded_keys: u64,
     /// Keys that were evicted since this server started, by database number.

@@ -102,6 +102,8 @@ impl Worker for Applier {
                     self.apply(std::mem::take(&mut entries), own_session)?;
                     bytes = 0;
                     self.perform_one(other)?;
+                    // A snapshot may have replaced the state.
+                    self.core.update_status(|status| status.reaped_until = Some(self.machine.reaped_until()));
                 }
             }
         }
@@ -146,6 +148,7 @@ impl Applier {
                 status.sessions = sessions;
                 status.state_bytes = state_bytes;
                 status.expired_keys = expired_keys;
+                status.reaped_until = Some(self.machine.reaped_until());
                 status.unrecorded_keys = self.machine.unrecorded_keys();
                 status.evicted_keys = *self.machine.evicted_keys();
                 status.write_steps = self.machine.steps();

@@ -7,8 +7,8 @@ use crc::{CRC_64_REDIS, Crc, Digest, Table};
 
 use super::output::Output;
 use crate::{
-    Call, Command, Database, Failure, ReadContext, Reader, Reply, StoreError, ValueType, data::record::Head,
-    exec::call::Budget, redis::slot::ScanPosition,
+    Applied, Call, ClusterTime, Command, Database, Failure, Limits, ReadContext, Reader, Reply, StoreError,
+    ValueType, data::record::Head, exec::call::Budget, redis::slot::ScanPosition,
 };
 
 static CRC64: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
@@ -91,7 +91,8 @@ impl<E: Into<Failure>> From<E> for Error {
 }
 
 /// Exports the function libraries and keys of `states`, one state per shard. Keys that had expired
-/// as of a state's last log entry are skipped. Values are streamed, not loaded whole.
+/// as of a state's last log entry are skipped, unless they are timers that have yet to be
+/// recorded. Values are streamed, not loaded whole.
 ///
 /// # Errors
 ///
@@ -120,9 +121,16 @@ pub fn write(states: &[&dyn Reader], target: Target, sink: &mut dyn Sink) -> Res
             (Reply::Bytes(_), Some(_)) => return Err(Error::FunctionsDiffer),
             (reply, _) => return Err(StoreError::Corrupt(format!("the functions are {reply:?}")).into()),
         }
+        let limits = Limits::load(state, Applied::load(state)?.unwrap_or_default().level)?;
         let mut call = Call::on_view(&command, &context, &mut budget, state);
+        let mut before_expiry = ReadContext::default().on_view(state)?;
+        before_expiry.applied = ClusterTime(0);
+        before_expiry.now = ClusterTime(0);
+        let mut timer_budget = Budget::new(u64::MAX, true);
+        let mut timers = Call::on_view(&command, &before_expiry, &mut timer_budget, state);
         for database in Database::all() {
-            put_database(&mut call, &mut out, database)?;
+            let timers = limits.records_expired(database).then_some(&mut timers);
+            put_database(&mut call, timers, &mut out, database)?;
         }
     }
     out.bytes.push(END);
@@ -131,15 +139,33 @@ pub fn write(states: &[&dyn Reader], target: Target, sink: &mut dyn Sink) -> Res
     if checked.sink.write(&checksum) { Ok(()) } else { Err(Error::Sink) }
 }
 
-fn put_database(call: &mut Call, out: &mut Output, database: Database) -> Result<(), Error> {
-    let (mut batch, mut next) = next_batch(call, database, ScanPosition(0))?;
-    if !batch.is_empty() {
-        out.bytes.push(SELECT);
-        out.put_length(database.number().into());
-    }
-    loop {
+/// Writes a database's keys. If it records expired keys, `timers` is a view in which nothing has
+/// expired. A timer that is due keeps its past deadline, so that an import records it.
+fn put_database<'a, 's>(
+    call: &mut Call<'a, 's>,
+    mut timers: Option<&mut Call<'a, 's>>,
+    out: &mut Output,
+    database: Database,
+) -> Result<(), Error> {
+    let now = call.expired_until();
+    let mut next = Some(ScanPosition(0));
+    let mut is_selected = false;
+    while let Some(from) = next {
+        let batch;
+        (batch, next) = next_batch(timers.as_deref_mut().unwrap_or(call), database, from)?;
         for (key, head) in batch {
-            put_key(call, out, &key, &head).map_err(|failure| match failure {
+            let view = match (head.end(), timers.as_deref_mut()) {
+                // A hash that ended with its last field isn't recorded.
+                (Some(end), _) if end <= now && head.expiry != Some(end) => continue,
+                (Some(end), Some(timers)) if end <= now => timers,
+                _ => &mut *call,
+            };
+            if !is_selected {
+                is_selected = true;
+                out.bytes.push(SELECT);
+                out.put_length(database.number().into());
+            }
+            put_key(view, out, &key, &head).map_err(|failure| match failure {
                 Failure::Store(StoreError::Corrupt(reason)) => {
                     Error::CorruptKey { database, key: key.clone(), reason }
                 }
@@ -148,9 +174,8 @@ fn put_database(call: &mut Call, out: &mut Output, database: Database) -> Result
             let losses = std::mem::take(&mut out.losses);
             out.sink().on_key(database, &key, head.value.value_type(), &losses);
         }
-        let Some(from) = next else { return Ok(()) };
-        (batch, next) = next_batch(call, database, from)?;
     }
+    Ok(())
 }
 
 /// Keys with their heads, and the position of the next key if there is one.

@@ -21,6 +21,9 @@ pub(super) fn stats(service: &Service) -> Fields {
         local_reads,
         lookups,
     } = service.statistics.now(&service.core);
+    let reaped_until = service.core.status().reaped_until;
+    let now = service.core.read_context().now;
+    let expiry_lag_ms = reaped_until.map_or(0, |until| now.0.saturating_sub(until.0));
     let tracked = service.core.trackers().counts();
     let rates = service.statistics.rates();
     let kibibytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
@@ -39,6 +42,7 @@ pub(super) fn stats(service: &Service) -> Fields {
         field("sync_partial_err", 0),
         field("expired_keys", expired_keys),
         field("unrecorded_expired_keys", unrecorded_keys),
+        field("expiry_lag_ms", expiry_lag_ms),
         field("evicted_keys", evicted_keys),
         field("evicted_clients", service.statistics.evicted_clients.load(Ordering::Relaxed)),
         field("total_eviction_exceeded_time", 0),
