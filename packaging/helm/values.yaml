@@ -49,9 +49,11 @@ existingSecret: ""
 tls:
   # A Secret with the keys tls.crt, tls.key and ca.crt, as created by cert-manager. Clients must then use TLS.
   existingSecret: ""
-  # A Secret with a client certificate from the same CA (tls.crt and tls.key), for the chart's own jobs and proxies.
+  # A Secret with a client certificate and its CA (tls.crt, tls.key and ca.crt), for the chart's own jobs and proxies.
   # If you set this, the servers and the shared proxy require a certificate from every client.
   clientSecret: ""
+  # A ConfigMap whose ca.crt lists all trusted CAs, as created by trust-manager. It replaces the ca.crt of both Secrets.
+  caBundle: ""
 
 # A shared proxy at RELEASE-proxy:6379, for applications that can't have a sidecar: docs/proxy.md#a-shared-proxy
 proxy:
@@ -113,6 +115,8 @@ archive:
   # Either a Secret with the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a service account with a role.
   existingSecret: ""
   serviceAccountName: ""
+  # The volume for the spool, which needs room for two backups plus 4 GiB: { persistentVolumeClaim: { claimName: spool } }
+  spool: {} # Default: an emptyDir.
   # The archiver needs this much per shard.
   resources:
     requests: { cpu: 100m, memory: 128Mi }

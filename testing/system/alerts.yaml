@@ -5,6 +5,7 @@ tests:
   - name: an idle cluster
     interval: 10s
     input_series:
+      - { series: 'up{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_healthy{job="pontoon"}', values: 1x120 }
@@ -18,6 +19,7 @@ tests:
   - name: a busy cluster
     interval: 10s
     input_series:
+      - { series: 'up{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_healthy{job="pontoon"}', values: 1x120 }
@@ -31,6 +33,7 @@ tests:
   - name: a leader that can't replicate
     interval: 10s
     input_series:
+      - { series: 'up{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_healthy{job="pontoon"}', values: 0x120 }
@@ -47,6 +50,7 @@ tests:
   - name: a degraded follower
     interval: 10s
     input_series:
+      - { series: 'up{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_healthy{job="pontoon"}', values: 0x120 }
@@ -64,6 +68,7 @@ tests:
   - name: only a follower is scraped
     interval: 10s
     input_series:
+      - { series: 'up{job="pontoon"}', values: 1x120 }
       - { series: 'pontoon_has_leader{job="pontoon"}', values: 1x120 }
       - { series: 'up{job="pontoon",instance="leader"}', values: 0x120 }
     promql_expr_test:
@@ -156,3 +161,45 @@ tests:
         eval_time: 40m
         exp_samples:
           - { labels: "{}", value: 1 }
+  - name: retention that fails once, and then for good
+    interval: 1m
+    input_series:
+      - { series: 'pontoon_archive_retention_failing{job="pontoon",instance="1"}', values: 0x10 1x10 0x10 1x40 }
+      - { series: 'pontoon_archive_retention_failing{job="pontoon",instance="2"}', values: 0x75 }
+    alert_rule_test:
+      - { alertname: PontoonRetentionFailing, eval_time: 21m }
+      - alertname: PontoonRetentionFailing
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: { job: pontoon, severity: warning }
+            exp_annotations: { summary: "the archiver of pontoon can't delete expired objects" }
+  - name: a healthy cluster, and others with its job name that have no leader, are down, or have lost their pods
+    interval: 10s
+    input_series:
+      - { series: 'pontoon_has_leader{job="pontoon",namespace="healthy"}', values: 1x120 }
+      - { series: 'pontoon_healthy{job="pontoon",namespace="healthy"}', values: 1x120 }
+      - { series: 'up{job="pontoon",namespace="healthy"}', values: 1x120 }
+      - { series: 'pontoon_has_leader{job="pontoon",namespace="leaderless"}', values: 0x120 }
+      - { series: 'up{job="pontoon",namespace="leaderless"}', values: 1x120 }
+      - { series: 'pontoon_has_leader{job="pontoon",namespace="down"}', values: 1 stale }
+      - { series: 'up{job="pontoon",namespace="down"}', values: 1 0x120 }
+      - { series: 'pontoon_has_leader{job="pontoon",namespace="gone"}', values: 1 stale }
+      - { series: 'pontoon_has_leader{job="pontoon",namespace="renamed"}', values: 1 stale }
+      - { series: 'up{job="orders",namespace="renamed"}', values: 1x120 }
+    promql_expr_test:
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="PontoonNoLeader",namespace="leaderless"}', value: 1 }
+          - { labels: '{alertname="PontoonNoLeader",namespace="down"}', value: 1 }
+          - { labels: '{alertname="PontoonClusterGone",namespace="gone"}', value: 1 }
+  - name: a busy cluster that is scraped once a minute
+    interval: 1m
+    input_series:
+      - { series: 'pontoon_raft_leader{job="pontoon"}', values: 1x20 }
+      - { series: 'pontoon_raft_last_index{job="pontoon"}', values: 9+5x20 }
+      - { series: 'pontoon_raft_commit_index{job="pontoon"}', values: 7+5x20 }
+    promql_expr_test:
+      - expr: count(max_over_time(ALERTS{alertname="PontoonCommitStalled",alertstate="firing"}[20m]))
+        eval_time: 20m
+        exp_samples: []

@@ -17,7 +17,7 @@ OPTIONS = [
     "tls.existingSecret=tls,backup.enabled=true,serviceMonitor.enabled=true,example.enabled=true,env.PONTOON_SESSIONS_MAX=1000000",
     "proxy.enabled=true,proxy.tlsSecret=front,proxy.env.PONTOON_PROXY_SPLIT_COMMANDS=true,tls.clientSecret=client",
     "existingSecret=own,antiAffinity=preferred,storage.className=fast,backup.existingClaim=own,priorityClassName=high",
-    "shards={4096,8192},pins={1:0,2:8192},acceptReordering=true,archive.url=s3://backups/orders,archive.existingSecret=s3,archive.serviceAccountName=own,archive.env.AWS_REGION=here",
+    "shards={4096,8192},pins={1:0,2:8192},acceptReordering=true,archive.url=s3://backups/orders,archive.existingSecret=s3,archive.serviceAccountName=own,archive.env.AWS_REGION=here,archive.spool.persistentVolumeClaim.claimName=spool",
 ]
 
 
@@ -50,6 +50,23 @@ def test_shared_proxy_requires_certificates_if_servers_do():
         text = run(*render, "--set", f"proxy.enabled=true,tls.clientSecret={secret}")
         assert ("PONTOON_TLS_CA_CERT_FILE" in text) == ("PONTOON_PROXY_LISTEN_CA_CERT_FILE" in text) == bool(secret)
     assert_refused("needs tls.clientSecret", *render, "--set", "proxy.enabled=true,env.PONTOON_TLS_CA_CERT_FILE=/secrets/ca.crt")
+
+
+def test_every_pod_follows_a_rotated_authority():
+    render = [TOOLS / "deployment/bin/helm", "template", "pontoon", CHART, "--set", ",".join(OPTIONS)]
+    text = run(*render)
+    pods = text.count("name: secrets\n")
+    assert text.count("{ name: tls, items: [{ key: ca.crt, path: ca.crt }] }") == pods > 0
+    assert text.count("{ name: client, items: [{ key: ca.crt, path: client-ca.crt }] }") == pods
+    assert 'PONTOON_TLS_CA_CERT_FILE, value: "/secrets/client-ca.crt"' in text
+    assert 'PONTOON_PROXY_LISTEN_CA_CERT_FILE, value: "/secrets/client-ca.crt"' in text
+    text = run(*render, "--set", "tls.caBundle=authorities")
+    assert text.count("name: authorities") == text.count("path: ca.crt") == text.count("path: client-ca.crt") == pods
+
+
+def test_each_namespace_has_its_own_job():
+    text = run(TOOLS / "deployment/bin/helm", "template", "pontoon", CHART, "--namespace", "staging", "--set", "serviceMonitor.enabled=true")
+    assert '{ replacement: "staging/pontoon-servers", targetLabel: job }' in text
 
 
 def test_expired_keys_are_recorded_only_after_the_limit_is_set():

@@ -118,6 +118,26 @@ env:
   {{- end }}
 {{- end }}
 
+{{/*
+The sources of /secrets/ca.crt, which verifies servers, and of /secrets/client-ca.crt, which verifies clients.
+Without a bundle, each comes from the Secret of the certificate that it verifies, so that the two can change their CA in any order.
+*/}}
+{{- define "pontoon.trust" -}}
+{{- $tls := .Values.tls }}
+{{- if $tls.caBundle }}
+- configMap:
+    name: {{ $tls.caBundle }}
+    items: [{ key: ca.crt, path: ca.crt }, { key: ca.crt, path: client-ca.crt }]
+{{- else }}
+- secret: { name: {{ $tls.existingSecret }}, items: [{ key: ca.crt, path: ca.crt }] }
+{{- with $tls.clientSecret }}
+{{- $found := lookup "v1" "Secret" $.Release.Namespace . }}
+{{- $lacksCa := and $found (not (dig "data" "ca.crt" "" $found)) }}
+- secret: { name: {{ if $lacksCa }}{{ $tls.existingSecret }}{{ else }}{{ . }}{{ end }}, items: [{ key: ca.crt, path: client-ca.crt }] }
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The volume for /secrets. Takes a list: the context, and whether the pod is a server. Only servers get the cluster secret and TLS key. */}}
 {{- define "pontoon.secretsVolume" -}}
 {{- $root := first . -}}
@@ -134,14 +154,14 @@ projected:
           - { key: secret, path: secret }
           {{- end }}
     {{- with $root.Values.tls.existingSecret }}
+    {{- include "pontoon.trust" $root | trim | nindent 4 }}
+    {{- if $isServer }}
     - secret:
         name: {{ . }}
         items:
-          - { key: ca.crt, path: ca.crt }
-          {{- if $isServer }}
           - { key: tls.crt, path: tls.crt }
           - { key: tls.key, path: tls.key }
-          {{- end }}
+    {{- end }}
     {{- end }}
     {{- with $root.Values.tls.clientSecret }}
     - secret:

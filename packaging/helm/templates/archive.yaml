@@ -38,6 +38,6 @@ spec:
             - { name: spool, mountPath: /spool }
             - { name: secrets, mountPath: /secrets, readOnly: true }
       volumes:
-        - { name: spool, emptyDir: {} }
+        - {{ merge (dict "name" "spool") (.Values.archive.spool | default (dict "emptyDir" dict)) | toJson }}
         - {{- include "pontoon.secretsVolume" (list . false) | nindent 10 }}
 {{- end }}

@@ -15,7 +15,7 @@
   "PONTOON_PROXY_LISTEN_KEY_FILE" "/certificate/tls.key") }}
 {{- end }}
 {{- if .Values.tls.clientSecret }}
-{{- $env = set $env "PONTOON_PROXY_LISTEN_CA_CERT_FILE" "/secrets/ca.crt" }}
+{{- $env = set $env "PONTOON_PROXY_LISTEN_CA_CERT_FILE" "/secrets/client-ca.crt" }}
 {{- end }}
 apiVersion: apps/v1
 kind: Deployment

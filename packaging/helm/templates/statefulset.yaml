@@ -10,9 +10,10 @@
   "PONTOON_TLS_CERT_FILE" "/secrets/tls.crt"
   "PONTOON_TLS_KEY_FILE" "/secrets/tls.key") }}
 {{- end }}
+{{- if and .Values.tls.caBundle (not .Values.tls.existingSecret) }}{{ fail "tls.caBundle needs tls.existingSecret" }}{{ end }}
 {{- if .Values.tls.clientSecret }}
 {{- if not .Values.tls.existingSecret }}{{ fail "tls.clientSecret needs tls.existingSecret" }}{{ end }}
-{{- $env = set $env "PONTOON_TLS_CA_CERT_FILE" "/secrets/ca.crt" }}
+{{- $env = set $env "PONTOON_TLS_CA_CERT_FILE" "/secrets/client-ca.crt" }}
 {{- end }}
 {{- range $shard := include "pontoon.shards" . | fromJsonArray }}
 {{- $labels := include "pontoon.shardLabels" (list $ $shard) }}
