@@ -193,7 +193,7 @@ impl StateStore {
         options: StateOptions,
         notify: Notify,
     ) -> Result<StateStore, OpenError> {
-        directory::create(path)?;
+        directory::prepare(path)?;
         let lock = disk::lock(path).map_err(OpenError::io(&path.join(disk::LOCK)))?;
         let lock = lock.ok_or_else(|| OpenError::Locked(path.to_owned()))?;
         let resources = Resources::new(options);

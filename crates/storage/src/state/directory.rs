@@ -14,13 +14,14 @@ use crate::disk;
 /// Name prefix of generation directories.
 const GENERATION_PREFIX: &str = "gen-";
 
-/// Creates the directory durably if it's missing.
-pub(super) fn create(directory: &Path) -> Result<(), OpenError> {
-    if !directory.try_exists().map_err(OpenError::io(directory))? {
-        fs::create_dir_all(directory).map_err(OpenError::io(directory))?;
-        for parent in directory.ancestors().skip(1).take(2).filter(|parent| !parent.as_os_str().is_empty()) {
-            disk::sync_directory(parent).map_err(OpenError::io(parent))?;
-        }
+/// Creates the directory if it's missing, and makes it durable with its `CURRENT` file.
+///
+/// A process that was killed before a sync leaves names that a power cut can still undo. The caller
+/// must not delete the generation that they have replaced until then.
+pub(super) fn prepare(directory: &Path) -> Result<(), OpenError> {
+    fs::create_dir_all(directory).map_err(OpenError::io(directory))?;
+    for path in directory.ancestors().take(3).filter(|path| !path.as_os_str().is_empty()) {
+        disk::sync_directory(path).map_err(OpenError::io(path))?;
     }
     Ok(())
 }

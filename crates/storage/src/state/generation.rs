@@ -50,7 +50,7 @@ use super::{
     trees::{self, BLOB_DIRECTORY},
     vectors::Vectors,
 };
-use crate::DiskWatch;
+use crate::{DiskWatch, disk};
 
 /// Number of low bits that are zero in a batch's sequence number. They leave room for the numbers
 /// that the tree takes between two batches: fewer than 2^20. The other bits suffice for 2^43 log
@@ -107,8 +107,12 @@ impl Generation {
         resources: &Resources,
         notify: Notify,
     ) -> Result<Generation, OpenError> {
-        current::check_manifest(&path)?;
-        current::check_manifest(&path.join(BLOB_DIRECTORY))?;
+        for tree in [&path, &path.join(BLOB_DIRECTORY)] {
+            current::check_manifest(tree)?;
+            // Opening a tree deletes its older manifests and tables, but a killed process may not
+            // have synced the file that names the newest manifest.
+            disk::sync_directory(tree).map_err(OpenError::io(tree))?;
+        }
         let corrupt = |reason: String| OpenError::Corrupt { path: path.clone(), reason };
         let seqno = SequenceNumberCounter::default();
         let (tree, blobs) = trees::open(&path, &seqno, resources).map_err(OpenError::tree(&path))?;

@@ -77,6 +77,18 @@ impl Cuts {
         }
     }
 
+    /// Kills the server, which leaves its unsynced changes in the disk's cache, and starts it again.
+    /// Cuts the power after each step of that start.
+    pub fn enumerate_restart(&mut self, context: &str, disk: &Disk, history: &History, expected: &Expected) {
+        let directory = fast_directory();
+        restore(&disk.image(&mut Luck::Everything), directory.path());
+        let data = directory.path().join("data");
+        let (copy, steps, outcome) = record(directory.path(), || recover(&data, history, expected, false));
+        outcome.unwrap_or_else(|reason| panic!("{context}: {reason}"));
+        let steps = disk.renumber(&copy, &steps);
+        self.enumerate(context, disk.clone(), &steps, history, expected.clone(), false);
+    }
+
     fn is_new(&mut self, image: &Image, expected: &Expected) -> bool {
         let mut hasher = xxhash_rust::xxh3::Xxh3Default::new();
         (image, expected).hash(&mut hasher);

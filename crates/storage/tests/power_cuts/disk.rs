@@ -202,6 +202,37 @@ impl Disk {
         image
     }
 
+    /// Translates `steps`, which were recorded on a `copy` with the same names, to the numbers that
+    /// their files and directories have on this disk.
+    pub fn renumber(&self, copy: &Disk, steps: &[Step]) -> Vec<Step> {
+        let mut numbers = BTreeMap::new();
+        let mut pending = vec![(ROOT, ROOT)];
+        while let Some((theirs, ours)) = pending.pop() {
+            numbers.insert(theirs, ours);
+            if matches!(self.nodes[ours], Node::Directory { .. }) {
+                let names = self.names(ours, &mut Luck::Everything);
+                let copied = copy.names(theirs, &mut Luck::Everything);
+                pending.extend(copied.into_iter().map(|(name, node)| (node, names[&name])));
+            }
+        }
+        let mut steps = steps.to_vec();
+        for step in &mut steps {
+            let nodes = match step {
+                Step::Create { directory, node, .. } => vec![directory, node],
+                Step::Remove { directory, .. } | Step::Rename { directory, .. } => vec![directory],
+                Step::Move(Move { from, to, node }) => vec![&mut from.0, &mut to.0, node],
+                Step::Write { file, .. } | Step::Resize { file, .. } => vec![file],
+                Step::Sync { node } => vec![node],
+                Step::Say(_) => Vec::new(),
+            };
+            for node in nodes {
+                *node =
+                    numbers.get(node).copied().unwrap_or_else(|| *node - copy.nodes.len() + self.nodes.len());
+            }
+        }
+        steps
+    }
+
     fn add_directory(&self, directory: NodeId, path: &Path, luck: &mut Luck, image: &mut Image) {
         for (name, node) in self.names(directory, luck) {
             let path = path.join(name);

@@ -58,6 +58,26 @@ fn a_power_cut_loses_no_acknowledged_write() {
     cuts.assert_no_failure();
 }
 
+/// A start deletes the files that the newest manifest and generation have replaced.
+#[test]
+fn a_power_cut_after_a_kill_between_a_rename_and_its_sync_loses_nothing() {
+    let (mut disk, steps, history) = record_server(|data| Work::run(data, 1, turns()));
+    let mut expected = Expected::nothing();
+    let mut cuts = Cuts::default();
+    let mut kills = 0;
+    for (number, step) in steps.iter().enumerate() {
+        disk.step(step);
+        expected.step(step, &history);
+        if matches!(step, Step::Rename { to, .. } if to.eq_ignore_ascii_case("current")) {
+            kills += 1;
+            cuts.enumerate_restart(&format!("killed after step {number}"), &disk, &history, &expected);
+        }
+    }
+    eprintln!("{kills} kills, {cuts}");
+    assert!(kills > 0);
+    cuts.assert_no_failure();
+}
+
 #[test]
 fn a_power_cut_during_a_purge_or_a_close_loses_nothing() {
     cut_during(&[Moment::Purge, Moment::PurgeAndTrim, Moment::PurgeAndReplace, Moment::Close]);
