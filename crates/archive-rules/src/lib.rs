@@ -21,7 +21,7 @@ pub use self::{
     cutter::{Cutter, PAUSE_MS_MAX},
     object::{Kind, Moment, Object, Protection, Recipients, Timeline, time},
     refusal::Refusal,
-    replay::{Chain, ChainError, apply},
+    replay::{Chain, ChainError},
     retention::Retention,
     segment::{Origin, Segment, SegmentError, Shard},
     timelines::Timelines,

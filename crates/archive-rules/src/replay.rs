@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, iter};
 
-use pontoon_kv::{Entry, Index, Machine, Store, StoreError};
+use pontoon_kv::{Entry, Index};
 
 use super::{Moment, Plan, Segment};
 
@@ -65,18 +65,4 @@ impl Chain<'_> {
     pub fn last(&self) -> Moment {
         self.known[self.known.len() - 1]
     }
-}
-
-/// Applies all of `entries` to the state machine, discarding the replies.
-///
-/// # Errors
-///
-/// Propagates any storage error from the state machine.
-pub fn apply<S: Store>(machine: &mut Machine<S>, mut entries: &[Entry]) -> Result<(), StoreError> {
-    while !entries.is_empty() {
-        // No client waits for replies.
-        machine.apply_for(None, entries)?;
-        entries = &entries[entries.partition_point(|entry| entry.index <= machine.applied().index)..];
-    }
-    Ok(())
 }

@@ -53,7 +53,8 @@ pub enum SegmentError {
     NotASegment,
     /// The segment has this unsupported format version.
     #[error(
-        "its format version is {0}, but this binary supports version {VERSION}: use the build that wrote it"
+        "its format version is {0}, but this binary supports version {VERSION}: {advice}",
+        advice = if *.0 > VERSION { "run a newer Pontoon" } else { pontoon_kv::EARLIER_BUILD_ADVICE }
     )]
     Version(u32),
     /// The entries are malformed, missing or out of order.

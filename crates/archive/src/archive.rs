@@ -220,7 +220,7 @@ impl Archive {
         Failure::new(format_args!("cannot use the object {location}/{name}: {reason}; {advice}"))
     }
 
-    fn cannot_read(&self, object: &Object, reason: impl Display) -> Failure {
+    pub(crate) fn cannot_read(&self, object: &Object, reason: impl Display) -> Failure {
         Failure::new(format_args!("cannot read the object {}/{}: {reason}", self.location, self.name(object)))
     }
 

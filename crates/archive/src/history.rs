@@ -4,7 +4,7 @@ mod effects;
 mod write;
 
 use pontoon_archive_rules::{
-    Catalog, Kind, Moment, Object, Refusal, Target, Timeline, Timelines, Window, apply, time,
+    Catalog, Kind, Moment, Object, Refusal, Target, Timeline, Timelines, Window, time,
 };
 use pontoon_cli_support::terminal::{
     failure::Failure,
@@ -164,9 +164,9 @@ impl Search<'_> {
         let mut restoring = load_base(archive, base, directory.path())?;
         let machine = &mut restoring.machine;
         let effects = Effects::watch(pattern, machine);
-        replay(archive, &plan, OnCorruption::Warn, machine, |machine, entries, progress| {
+        replay(archive, &plan, OnCorruption::Warn, machine, |machine, _, entries, progress| {
             let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
-            apply(machine, earlier).map_err(not_applied)?;
+            machine.apply_all(earlier).map_err(not_applied)?;
             searched.iter().try_for_each(|entry| {
                 let writes = effects.apply(machine, entry).map_err(not_applied)?;
                 self.print(Moment::of(machine), writes, progress)

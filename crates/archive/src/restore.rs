@@ -2,14 +2,14 @@
 //!
 //! Each object is read only once. If the restore fails, the unfinished data directory is emptied.
 
-use std::{collections::BTreeSet, env, path::Path};
+use std::{env, path::Path};
 
-use pontoon_archive_rules::{Chain, ChainError, Kind, Moment, Object, Plan, Target, Timeline, apply, time};
+use pontoon_archive_rules::{Chain, ChainError, Kind, Moment, Object, Plan, Target, Timeline, time};
 use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
 };
-use pontoon_kv::{Entry, Index, Machine, Origin, Revisions, Store, StoreError};
+use pontoon_kv::{EARLIER_BUILD_ADVICE, Entry, Index, Machine, Origin, Revisions, Store, StoreError};
 use pontoon_resp::cluster::ShardId;
 use pontoon_storage::new_cluster::{self, Restoring};
 use tempfile::TempDir;
@@ -57,10 +57,20 @@ fn execute(archive: &Archive, mut plan: Plan, data: &Path) -> Result<(Restoring,
         warn(Failure::from(error));
         plan = other;
     };
-    replay(archive, &plan, OnCorruption::Warn, &mut restoring.machine, |machine, entries, _| {
-        apply(machine, entries).map_err(not_applied)
-    })?;
+    advance(archive, &plan, OnCorruption::Warn, &mut restoring)?;
     Ok((restoring, plan))
+}
+
+/// Applies the entries of a plan to its base backup.
+pub(crate) fn advance(
+    archive: &Archive,
+    plan: &Plan,
+    on_corruption: OnCorruption,
+    Restoring { machine, migration, .. }: &mut Restoring,
+) -> Result<(), Failure> {
+    replay(archive, plan, on_corruption, machine, |machine, revisions, entries, _| {
+        migration.apply(machine, revisions, entries).map_err(not_applied)
+    })
 }
 
 /// Looks for an alternative plan that reaches the same state using only usable objects.
@@ -114,7 +124,7 @@ fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> 
         match plan.and_then(|plan| execute(&source, plan, data)) {
             Ok((mut restoring, _)) if Moment::of(&restoring.machine) == base.first => {
                 let origin = Origin { cut: base.first.index, clock: base.last.clock() };
-                apply(&mut restoring.machine, &[origin.first_entry(base.first.term)]).map_err(not_applied)?;
+                restoring.machine.apply_all(&[origin.first_entry(base.first.term)]).map_err(not_applied)?;
                 return Ok(restoring);
             }
             // Another timeline has an entry with the same index.
@@ -128,21 +138,17 @@ fn split_off(archive: &Archive, base: &Object, parent: ShardId, data: &Path) -> 
     )))
 }
 
-/// Visits each entry in a plan exactly once, in order. `visit` must apply it to `machine`. Warns if
-/// the entries were originally executed by a different Pontoon version, and fails if that version
-/// has another revision of their feature level.
+/// Visits each entry in a plan exactly once, in order. `visit` must apply it to `machine`. Fails if
+/// the entries were originally executed by a revision that this binary can neither replay nor
+/// migrate.
 pub(crate) fn replay<S: Store>(
     archive: &Archive,
     plan: &Plan,
     on_corruption: OnCorruption,
     machine: &mut Machine<S>,
-    mut visit: impl FnMut(&mut Machine<S>, &[Entry], &Progress) -> Result<(), Failure>,
+    mut visit: impl FnMut(&mut Machine<S>, &Revisions, &[Entry], &Progress) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    const OWN: &str = env!("CARGO_PKG_VERSION");
-    const OTHER_REVISION: &str = "it is from another development build, and replaying it could lose writes: \
-        restore with that build, and move the data with `pontoon backup`";
     let mut chain = Chain::new(plan);
-    let mut versions = BTreeSet::new();
     let mut skipped = Vec::new();
     // The first of the skipped segments that have entries after the chain's last one.
     let culprit = |skipped: &mut Vec<(Index, ReadError)>, last: Index| {
@@ -165,17 +171,17 @@ pub(crate) fn replay<S: Store>(
             Err(ChainError::Hole(last)) => return Err(culprit(&mut skipped, last)),
             Err(error) => return Err(archive.refuse(object, error)),
         };
-        let (version, revisions) = parse_version(&origin.binary_version);
-        let check_revision =
-            |machine: &Machine<S>| match revisions.conflict_at(machine.limits().level, &Revisions::known()) {
-                true => Err(archive.refuse(object, OTHER_REVISION)),
-                false => Ok(()),
-            };
-        if version != OWN {
-            versions.insert(version.to_string());
-        }
+        let revisions = revisions_of(&origin.binary_version);
+        let check_revision = |machine: &Machine<S>| {
+            let level = machine.limits().level;
+            if !revisions.conflict_at(level, &Revisions::known()) || revisions.need_migration_at(level) {
+                return Ok(());
+            }
+            let reason = "it is from another development build, and replaying it could lose writes";
+            Err(archive.cannot_read(object, format_args!("{reason}: {EARLIER_BUILD_ADVICE}")))
+        };
         check_revision(machine)?;
-        let visited = visit(machine, entries, progress);
+        let visited = visit(machine, &revisions, entries, progress);
         // The segment may have raised the level. Another revision also explains a failed replay.
         check_revision(machine)?;
         visited
@@ -188,22 +194,16 @@ pub(crate) fn replay<S: Store>(
             warn(format_args!("another archiver's copy was used: {failure}"));
         }
     }
-    for version in versions {
-        warn(format_args!(
-            "version {OWN} is replaying log entries originally executed by Pontoon {version}: if a \
-             command was fixed between these versions, the result may differ"
-        ));
-    }
     Ok(())
 }
 
-/// Splits the version in a segment, such as `0.2.0+3`, into the release and its revisions.
-fn parse_version(text: &str) -> (&str, Revisions) {
-    match text.split_once('+') {
-        Some((version, revisions)) => (version, Revisions::parse(revisions).unwrap_or_default()),
+/// Returns the revisions in a segment's version, such as `0.2.0+4`.
+fn revisions_of(version: &str) -> Revisions {
+    match version.split_once('+') {
+        Some((_, revisions)) => Revisions::parse(revisions).unwrap_or_default(),
         // The first development builds with level 2 recorded no revision.
-        None if text == "0.2.0" => (text, Revisions(vec![0])),
-        None => (text, Revisions::default()),
+        None if version == "0.2.0" => Revisions(vec![0]),
+        None => Revisions::default(),
     }
 }
 

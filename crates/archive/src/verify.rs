@@ -3,7 +3,7 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
-use pontoon_archive_rules::{Catalog, Kind, Object, Refusal, Target, Window, apply, time};
+use pontoon_archive_rules::{Catalog, Kind, Object, Refusal, Target, Window, time};
 use pontoon_cli_support::terminal::{failure::Failure, output::print_line};
 use pontoon_kv::{Findings, Index, state_hash};
 use pontoon_resp::cluster::{SlotRange, check_coverage};
@@ -12,7 +12,7 @@ use pontoon_storage::new_cluster::Restoring;
 use crate::{
     archive::{Archive, Listing},
     args::now_ms,
-    restore::{OnCorruption, load_base, not_applied, replay, temporary_directory},
+    restore::{self, OnCorruption, load_base, temporary_directory},
     selection::describe_end,
 };
 
@@ -119,6 +119,10 @@ fn replay_window(archive: &Archive, catalog: &Catalog, window: &Window) -> Resul
     for base in bases {
         let expected = archive.check_base(base)?;
         restoring = match advance(archive, catalog, restoring, earlier, base.last.index)? {
+            Some((migrated, hash)) if hash != expected && migrated.migration.may_differ() => {
+                drop(migrated);
+                load_base(archive, base, directory.path())?
+            }
             Some((_, hash)) if hash != expected => {
                 return Err(Failure::new(format_args!(
                     "replaying the log produces state {hash:032x}, but the object {} has \
@@ -156,9 +160,8 @@ fn advance(
     last: Index,
 ) -> Result<Option<(Restoring, u128)>, Failure> {
     let Ok(plan) = catalog.plan_from(base, last) else { return Ok(None) };
-    replay(archive, &plan, OnCorruption::Fail, &mut restoring.machine, |machine, entries, _| {
-        apply(machine, entries).map_err(not_applied)
-    })?;
+    restore::advance(archive, &plan, OnCorruption::Fail, &mut restoring)?;
+    restoring.migration.check().map_err(Failure::new)?;
     let hash = state_hash(restoring.machine.store()).map_err(Failure::new)?;
     Ok(Some((restoring, hash)))
 }

@@ -213,7 +213,7 @@ fn a_cluster_upgrades_rolls_back_and_upgrades_again() {
     archive.objects("base")[1..].iter().for_each(|base| fs::remove_file(base).unwrap());
     deployment.tool(NEW, "backup after").expect(0, &[]);
     deployment.tool(NEW, "restore after --data upgraded").expect(0, &[]);
-    let replayed = archive.serve_despite(&[], &["originally executed by Pontoon", ENDS]);
+    let replayed = archive.serve_despite(&[], &[ENDS]);
     for restored in [replayed, SingleServer::start(&deployment.cluster.path("upgraded"), &[])] {
         assert_eq!(restored.call(&SEARCH), both);
         assert_eq!(restored.call(&["BF.EXISTS", "seen", "item"]), Reply::Integer(1));

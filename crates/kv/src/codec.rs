@@ -11,6 +11,10 @@
 
 use bytes::{BufMut, Bytes};
 
+/// The advice with which every refusal of an earlier build's data ends.
+pub const EARLIER_BUILD_ADVICE: &str = "serve the data with the build that wrote it, and run `pontoon import \
+    --scan` to copy it into a new cluster: see docs/operations/upgrade.md#data-from-other-builds";
+
 /// The reason why a byte string can't be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
@@ -44,6 +48,9 @@ pub enum DecodeError {
     /// The value violates an invariant of its type, as described by the message.
     #[error("{0}")]
     Invalid(&'static str),
+    /// The value, which is named here, has a format that only an earlier build supports.
+    #[error("{0} is from an earlier build, whose format is no longer supported: {EARLIER_BUILD_ADVICE}")]
+    EarlierBuild(&'static str),
 }
 
 /// A type whose encoding all replicas agree on.

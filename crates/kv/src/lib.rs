@@ -64,7 +64,7 @@ mod machine;
 #[cfg(feature = "fuzz")]
 pub mod fuzz;
 
-pub use codec::{DecodeError, Encoding};
+pub use codec::{DecodeError, EARLIER_BUILD_ADVICE, Encoding};
 pub use commands::{
     dump::export,
     registry,
@@ -102,6 +102,7 @@ pub use machine::{
     members::{Addresses, MEMBERS_MAX, Member, MemberPurpose, Members, Replacement},
     members_after,
     metadata::{Metadata, MetadataVersion},
+    migration::{DoubtfulWrites, Migration},
     proposal::{
         self, CallId, Change, Entry, Outcome, Proposal, Proposals, ProposalsBuilder, Proposer, Refusal,
         SessionKind, WaitKey, WriteId, WriteKind,

@@ -8,6 +8,7 @@ pub(crate) mod evictor;
 pub(crate) mod guard;
 pub(crate) mod members;
 pub(crate) mod metadata;
+pub(crate) mod migration;
 mod new_cluster;
 pub mod proposal;
 pub mod session;
@@ -33,7 +34,7 @@ use crate::{
     codec::Encoding,
     data::{
         counts::Counts, databases::Databases, expiry::ExpiryIndex, import::Import, index::Catalog,
-        overlay::Overlay, read_ahead::QueueWindows, reaper::Reaper,
+        overlay::Overlay, read_ahead::QueueWindows, reaper::Reaper, usage::Features,
     },
     exec::{
         acl::Users,
@@ -96,6 +97,8 @@ pub struct Machine<S> {
     cross_slot_writes: Vec<(&'static str, Database)>,
     refusals: Vec<Limit>,
     costly_failures: Vec<CostlyFailure>,
+    /// The kinds of work in the latest batch.
+    features: Features,
     /// The error from a failed `apply`, after which the in-memory fields are ahead of the store.
     failed: Option<StoreError>,
 }
@@ -155,6 +158,7 @@ impl<S: Store> Machine<S> {
             cross_slot_writes: Vec::new(),
             refusals: Vec::new(),
             costly_failures: Vec::new(),
+            features: Features::default(),
             failed: None,
         })
     }
@@ -390,6 +394,19 @@ impl<S: Store> Machine<S> {
         self.apply_or_fail(entries, &|session| Some(session) == own)
     }
 
+    /// Applies all of `entries`, in as many batches as they need, and discards the replies.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Machine::apply`].
+    pub fn apply_all(&mut self, mut entries: &[Entry]) -> Result<(), StoreError> {
+        while !entries.is_empty() {
+            self.apply_for(None, entries)?;
+            entries = &entries[entries.partition_point(|entry| entry.index <= self.applied.index)..];
+        }
+        Ok(())
+    }
+
     fn apply_or_fail(
         &mut self,
         entries: &[Entry],
@@ -485,6 +502,7 @@ impl<S: Store> Machine<S> {
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
         self.steps += state.usage.steps;
+        self.features = state.usage.features;
         self.audits = mem::take(&mut state.audits.list);
         state.corruption.take().into_iter().for_each(|corruption| corruption.add_to(&mut self.corruption));
         if let Some(observer) = self.observer.as_ref().filter(|_| state.touches.are_wanted) {

@@ -409,7 +409,7 @@ fn an_index_in_the_prerelease_format_is_refused() {
     group.machine.store_mut().tamper(key, Some([&[1], &record[1..]].concat().into()));
     let result = verify(group.machine.store());
     assert!(
-        matches!(&result, Err(StoreError::Unsupported(text)) if text.contains("pontoon export")),
+        matches!(&result, Err(StoreError::Unsupported(text)) if text.contains(pontoon_kv::EARLIER_BUILD_ADVICE)),
         "{result:?}"
     );
 }

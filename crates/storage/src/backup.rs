@@ -12,14 +12,14 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{
-    Applied, ClusterId, DecodeError, Findings, GroupId, Levels, Reader, SnapshotError, SnapshotReader,
-    StoreError,
+    Applied, ClusterId, DecodeError, EARLIER_BUILD_ADVICE, Findings, GroupId, Levels, Reader, SnapshotError,
+    SnapshotReader, StoreError,
     snapshot::{FRAME_BYTES, Part, block_len},
 };
 use pontoon_resp::cluster::{Slot, SlotRange};
 
 use self::state::{BackupState, Place};
-use crate::disk::{self, SealError};
+use crate::disk::{self, SealError, UnsupportedVersion};
 
 const MAGIC: &[u8; 8] = b"PNTNBKUP";
 /// Magic number of a per-shard backup, whose header includes a [`ShardOrigin`].
@@ -95,9 +95,9 @@ pub enum Error {
     /// The file continues past the end of the snapshot.
     #[error("it has unexpected trailing data: use another backup")]
     Trailing,
-    /// The checksums match, but cluster-wide records are corrupt or have an unreleased format.
+    /// The checksums match, but cluster-wide records are corrupt or have an earlier build's format.
     #[error(
-        "its checksums match, but this build can't read it: use the build that wrote it, or another backup ({0})"
+        "its checksums match, but this build can't read it ({0}): use another backup, or {EARLIER_BUILD_ADVICE}"
     )]
     State(#[source] StoreError),
     /// The file couldn't be opened or read.
@@ -108,8 +108,9 @@ pub enum Error {
 impl From<SnapshotError> for Error {
     fn from(error: SnapshotError) -> Error {
         match error {
-            SnapshotError::Unreadable { error: error @ DecodeError::Version { .. }, .. } => {
-                Error::Unsupported(format!("its {error}: use the version of Pontoon that wrote it"))
+            SnapshotError::Unreadable { error: DecodeError::Version { what, found, known }, .. } => {
+                let version = UnsupportedVersion { found: found.into(), supported: known.into() };
+                Error::Unsupported(format!("its {what} has {version}"))
             }
             error => Error::Corrupt(error),
         }

@@ -23,7 +23,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut};
-use pontoon_kv::{DirectoryId, FeatureLevel, GroupId, NodeId, Revisions};
+use pontoon_kv::{DirectoryId, EARLIER_BUILD_ADVICE, FeatureLevel, GroupId, NodeId, Revisions};
 
 pub(crate) use self::unfinished::UnfinishedDirectory;
 pub use self::{
@@ -186,8 +186,7 @@ pub enum DirectoryError {
     /// The log was executed by another [revision](Revisions) of its feature level.
     #[error(
         "the data directory {} is from another development build, and replaying its log at feature level \
-         {level} could lose writes: start the cluster with that build, run `pontoon backup`, and run \
-         `pontoon restore` with this one",
+         {level} could lose writes: {EARLIER_BUILD_ADVICE}",
         path.display()
     )]
     OtherRevision {
@@ -196,6 +195,14 @@ pub enum DirectoryError {
         /// The feature level at the end of the log.
         level: FeatureLevel,
     },
+    /// The log was executed by a revision that only a [`Migration`](pontoon_kv::Migration) replays.
+    #[error(
+        "the data directory {} is from a development build of 0.2.0, and must be migrated before a server can \
+         use it: stop all servers, and run `pontoon recover` on the one with the newest log, as described in \
+         docs/operations/recover.md",
+        .0.display()
+    )]
+    NeedsMigration(PathBuf),
     /// The directory has an identity, but its log is gone.
     #[error("the log in {} is missing, so this server has lost its votes and log entries. {AFTER_CORRUPTION}", .0.display())]
     MissingLog(PathBuf),

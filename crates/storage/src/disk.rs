@@ -9,6 +9,7 @@ use std::{
 };
 
 use nix::sys::statvfs::statvfs;
+use pontoon_kv::EARLIER_BUILD_ADVICE;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Name of a directory's lock file.
@@ -101,14 +102,8 @@ pub struct UnsupportedVersion {
 impl fmt::Display for UnsupportedVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let UnsupportedVersion { found, supported } = self;
-        let (origin, advice) = match found > supported {
-            true => ("", "run a newer Pontoon"),
-            false => (
-                " from an older, unreleased build",
-                "open it with that build, and copy the keys to a new cluster with DUMP and RESTORE",
-            ),
-        };
-        write!(f, "format version {found}{origin}, but this binary supports version {supported}: {advice}")
+        let advice = if found > supported { "run a newer Pontoon" } else { EARLIER_BUILD_ADVICE };
+        write!(f, "format version {found}, but this binary supports version {supported}: {advice}")
     }
 }
 

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{
     Applied, CallId, Change, ClockMode, ClockState, ClusterId, ClusterTime, DirectoryId, Entry, Findings,
-    GroupId, Index, Levels, Machine, NodeId, Proposal, Proposals, StoreError,
+    GroupId, Index, Levels, Machine, Migration, NodeId, Proposal, Proposals, StoreError,
 };
 use pontoon_replica::{HardState, Persist};
 use pontoon_resp::cluster::{Pins, SlotRange};
@@ -31,7 +31,7 @@ use crate::{
     directory::{InPlace, UnfinishedDirectory},
     log,
     state::{self, Notice, StageError},
-    stopped::StoppedServer,
+    stopped::{self, StoppedServer},
 };
 
 /// Approximate size of the key-value pairs that are copied at a time.
@@ -61,6 +61,9 @@ pub enum Error {
     /// The new log couldn't be written.
     #[error("cannot write the data directory (--data): {0}")]
     Write(#[from] WriteError),
+    /// The data of the server being recovered couldn't be read.
+    #[error(transparent)]
+    Survivor(#[from] stopped::Error),
     /// The server being recovered has neither state nor log entries.
     #[error("the old server has received no data yet: recover a different server")]
     NoData,
@@ -121,6 +124,8 @@ pub struct InitialMember {
     pub slots: SlotRange,
     /// Position at which the server's log begins.
     pub applied: Applied,
+    /// The replay that led to the state. The caller must [check](Migration::check) it.
+    pub migration: Migration,
 }
 
 /// Bootstraps an empty cluster.
@@ -141,6 +146,8 @@ pub struct Restoring {
     /// The restored state machine. Replay any later log entries before calling
     /// [`Restoring::begin`], which ends the sessions that they belong to.
     pub machine: Machine<StateStore>,
+    /// Replays the later log entries.
+    pub migration: Migration,
     /// The id for the new cluster, which must be the same on all shards. `None` picks a random id.
     pub id: Option<ClusterId>,
     /// The shard's current slots, if it has been split since the backup. `None` keeps the slots in
@@ -179,6 +186,7 @@ impl Restoring {
         let cluster = backup.header().cluster.clone();
         Ok(Restoring {
             machine,
+            migration: Migration::default(),
             id: None,
             slots: None,
             pins: None,
@@ -227,7 +235,8 @@ impl Restoring {
             return Err(Error::CorruptKeys);
         }
         let last_ms = self.true_unix_ms.map_or_else(|| last_unix_ms(&self.machine), Ok)?;
-        self.new.begin(self.machine, self.cluster, self.id, self.slots, self.pins, last_ms)
+        let member = self.new.begin(self.machine, self.cluster, self.id, self.slots, self.pins, last_ms)?;
+        Ok(InitialMember { migration: self.migration, ..member })
     }
 }
 
@@ -271,6 +280,7 @@ pub fn recover(
     if survivor.last().1 == Index(0) {
         return Err(Error::NoData);
     }
+    let revisions = survivor.check_revision(survivor.members()?.1.limits.level)?;
     let new = match target {
         Target::Empty(data) => NewCluster::create(data, group)?,
         Target::InPlace(old) => NewCluster::within(UnfinishedDirectory::replacing(old)?, group),
@@ -290,20 +300,16 @@ pub fn recover(
         Some(_) => Entry { data: Bytes::new(), ..entry.clone() },
         None => entry.clone(),
     };
-    let mut entries: &[Entry] = &survivor.unapplied().iter().map(without_membership).collect::<Vec<_>>();
-    while !entries.is_empty() {
-        machine.apply(entries)?;
-        let next = entries.partition_point(|entry| entry.index <= machine.applied().index);
-        entries = &entries[next..];
-    }
-    survivor.check_revision(machine.applied().level)?;
+    let entries = Vec::from_iter(survivor.unapplied().iter().map(without_membership));
+    let mut migration = Migration::default();
+    migration.apply(&mut machine, &revisions, &entries)?;
     let has_other_shards = slots.unwrap_or(machine.members().slots) != SlotRange::ALL;
     let kept = if has_other_shards { machine.members().cluster.id } else { None };
     let last_ms = last_unix_ms(&machine)?;
     let cluster = survivor.owner.cluster.clone();
     // Its files may be about to move.
     drop(survivor);
-    new.begin(machine, cluster, kept, slots, pins, last_ms)
+    Ok(InitialMember { migration, ..new.begin(machine, cluster, kept, slots, pins, last_ms)? })
 }
 
 fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<(), Error> {
@@ -415,6 +421,6 @@ impl NewCluster {
         log.write(&[(self.group, Persist::continue_state(&applied, HardState::default()))])?;
         drop(log);
         self.directory.finish()?;
-        Ok(InitialMember { owner, cluster_id, keeps_id, slots, applied })
+        Ok(InitialMember { owner, cluster_id, keeps_id, slots, applied, migration: Migration::default() })
     }
 }

@@ -220,12 +220,12 @@ impl StoppedServer {
         Ok(pontoon_kv::members_after(Levels::KNOWN, &*self.state, &self.applied, self.unapplied())?)
     }
 
-    /// Checks that this binary may replay the log, which ends at feature level `level`.
+    /// Returns the revisions that have executed the log, which ends at feature level `level`.
     ///
     /// # Errors
     ///
-    /// Fails if another development build has executed the log, so that a server would refuse it.
-    pub fn check_revision(&self, level: FeatureLevel) -> Result<(), DirectoryError> {
+    /// Fails if this binary can neither replay nor migrate the log.
+    pub fn check_revision(&self, level: FeatureLevel) -> Result<Revisions, DirectoryError> {
         revision::check(&self.path, &Revisions::known(), level)
     }
 

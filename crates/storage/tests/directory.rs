@@ -97,9 +97,7 @@ fn any_corruption_of_the_identity_is_refused() {
 
 #[test]
 fn a_newer_or_older_format_is_refused() {
-    for (version, text) in
-        [(99, "format version 99, but"), (3, "format version 3 from an older, unreleased build")]
-    {
+    for (version, text) in [(99, "format version 99, but"), (3, pontoon_kv::EARLIER_BUILD_ADVICE)] {
         for name in ["identity", "log/log-secret"] {
             let directory = created();
             let file = directory.join(name);

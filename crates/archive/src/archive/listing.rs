@@ -133,10 +133,11 @@ impl Archive {
         let listed = self.store.list(&format!("{prefix}{}", kind.directory()), after.as_deref(), &mut visit);
         listed.map_err(|error| self.location.unusable(error))?;
         if is_old {
-            return Err(self.location.unusable(
-                "the archive has format 1, but this binary supports format 2: read it with the version \
-                 that wrote it, and give the archiver a new URL",
-            ));
+            return Err(self.location.unusable(format_args!(
+                "the archive has format 1, but this binary supports format 2. An archiver needs a new URL. \
+                 To restore the archive, {}",
+                pontoon_kv::EARLIER_BUILD_ADVICE
+            )));
         }
         objects.sort_by_key(Object::position);
         Ok(objects)

@@ -28,7 +28,7 @@ use pontoon_kv::{Findings, Members, NodeId};
 use pontoon_resp::cluster::{ShardId, SlotRange};
 use pontoon_server::GROUP;
 use pontoon_storage::{
-    StoppedServer,
+    DirectoryError, StoppedServer,
     backup::{self, BackupReader, Verified},
     new_cluster::{self, InitialMember, Restoring},
 };
@@ -118,7 +118,7 @@ fn verify_path(path: &Path) -> Result<(), Failure> {
         let (hash, findings) = server.verify().map_err(Failure::new)?;
         drop(progress);
         let (_, members) = server.members().map_err(Failure::new)?;
-        server.check_revision(members.limits.level).map_err(Failure::new)?;
+        check_revision(&server, &members, path)?;
         warn_of_mismatch(&members, server.owner.node);
         check_findings(&findings, "start the server, and remove them with DEL")?;
         let index = server.applied.index;
@@ -136,6 +136,25 @@ fn verify_path(path: &Path) -> Result<(), Failure> {
         )));
     }
     report_backup(&verify_backup(path)?)
+}
+
+/// Fails if this binary can't use the log in the directory `path`, and warns if it needs migrating.
+pub(super) fn check_revision(server: &StoppedServer, members: &Members, path: &Path) -> Result<(), Failure> {
+    let level = members.limits.level;
+    if server.check_revision(level).map_err(Failure::new)?.need_migration_at(level) {
+        output::print_warning(DirectoryError::NeedsMigration(path.to_owned()));
+    }
+    Ok(())
+}
+
+/// Fails if a migration may have lost writes, although the new directory is complete.
+pub(super) fn check_migration(initial_member: &InitialMember, data: &Path) -> Result<(), Failure> {
+    initial_member.migration.check().map_err(|writes| {
+        let data = data.display();
+        Failure::new(format_args!(
+            "{data} is ready to serve, but acknowledged writes may be missing: {writes}"
+        ))
+    })
 }
 
 /// Warns if the server `own` stopped during a mismatch, which no checksum reveals.
@@ -251,6 +270,7 @@ fn restore_shards(
     }
     let mut id = args.new_id;
     let count = loaded.len();
+    let mut doubts = Vec::new();
     for (number, (mut restoring, sentence, data)) in (1..).zip(loaded) {
         if args.keep_ttls {
             restoring.keep_ttls(now_ms()).map_err(Failure::new)?;
@@ -274,8 +294,9 @@ fn restore_shards(
             }
         }
         id = initial_member.cluster_id;
+        doubts.extend(check_migration(&initial_member, &data).err().map(|failure| failure.to_string()));
     }
-    Ok(())
+    if doubts.is_empty() { Ok(()) } else { Err(Failure::new(doubts.join("\n"))) }
 }
 
 /// The error for data that may predate a split, and so could serve slots that its shard no longer

@@ -22,7 +22,8 @@ use pontoon_storage::{
 };
 
 use super::directories::{
-    OLD_CLUSTER_WARNING, OLD_SHARD_WARNING, may_have_split, print_next_step, warn_of_mismatch,
+    OLD_CLUSTER_WARNING, OLD_SHARD_WARNING, check_migration, check_revision, may_have_split, print_next_step,
+    warn_of_mismatch,
 };
 use crate::{
     args::{InspectArgs, RecoverArgs},
@@ -59,6 +60,7 @@ pub fn run(args: RecoverArgs) -> Result<(), Failure> {
         ));
     }
     let (membership, members) = survivor.members().map_err(Failure::new)?;
+    survivor.check_revision(members.limits.level).map_err(Failure::new)?;
     warn_of_mismatch(&members, survivor.owner.node);
     if !args.accept_loss {
         return Err(Failure::new(
@@ -76,7 +78,8 @@ pub fn run(args: RecoverArgs) -> Result<(), Failure> {
     let initial_member =
         new_cluster::recover(survivor, args.slots, args.pins, target, GROUP).map_err(Failure::new)?;
     output::print_line(format_args!("recovered all entries up to term {term}, index {index}"));
-    print_next_step(&initial_member, args.data.as_ref().unwrap_or(&args.directory));
+    let data = args.data.as_ref().unwrap_or(&args.directory);
+    print_next_step(&initial_member, data);
     let warning = if initial_member.keeps_id { OLD_SHARD_WARNING } else { OLD_CLUSTER_WARNING };
     output::print_line(format_args!("{warning}:"));
     for (node, member) in members.iter() {
@@ -87,7 +90,7 @@ pub fn run(args: RecoverArgs) -> Result<(), Failure> {
         };
         output::print_line(format_args!("  server {node}: {place}"));
     }
-    Ok(())
+    check_migration(&initial_member, data)
 }
 
 /// Names any request on which the calling thread is stuck, until the result is dropped. A request
@@ -136,7 +139,7 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
         output::print_line(line.trim_end());
     }
     warn_of_mismatch(&members, server.owner.node);
-    server.check_revision(members.limits.level).map_err(Failure::new)
+    check_revision(&server, &members, &args.directory)
 }
 
 /// Refuses recovery if `survivor` and the members that are still running form a quorum, or if

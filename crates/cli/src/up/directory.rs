@@ -53,12 +53,13 @@ pub enum DirectoryError {
         dir.display()
     )]
     LostData { dir: PathBuf },
-    #[error("{} was written by {age} version of pontoon: use that version, or choose another --dir", path.display())]
-    OtherFormat {
-        path: PathBuf,
-        /// `a newer` or `an older`.
-        age: &'static str,
-    },
+    #[error("{} was written by a newer version of pontoon: use that version, or choose another --dir", path.display())]
+    NewerFormat { path: PathBuf },
+    #[error(
+        "{} was written by an older version of pontoon: choose another --dir. To keep the data, {advice}",
+        path.display(), advice = pontoon_kv::EARLIER_BUILD_ADVICE
+    )]
+    OlderFormat { path: PathBuf },
     #[error("{} is corrupt ({reason}): restore it, or choose another --dir", path.display())]
     Corrupt { path: PathBuf, reason: String },
 }
@@ -317,12 +318,11 @@ fn read(path: &Path) -> Result<Cluster, DirectoryError> {
         path: path.to_path_buf(),
         reason: error.message().to_string(),
     };
-    let age = match toml::from_str::<AnyFormat>(&text).map_err(corrupt)?.format.cmp(&FORMAT) {
-        Ordering::Equal => return toml::from_str(&text).map_err(corrupt),
-        Ordering::Greater => "a newer",
-        Ordering::Less => "an older",
-    };
-    Err(DirectoryError::OtherFormat { path: path.to_path_buf(), age })
+    match toml::from_str::<AnyFormat>(&text).map_err(corrupt)?.format.cmp(&FORMAT) {
+        Ordering::Equal => toml::from_str(&text).map_err(corrupt),
+        Ordering::Greater => Err(DirectoryError::NewerFormat { path: path.to_path_buf() }),
+        Ordering::Less => Err(DirectoryError::OlderFormat { path: path.to_path_buf() }),
+    }
 }
 
 /// Writes and fsyncs a file that only its owner can read.

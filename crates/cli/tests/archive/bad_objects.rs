@@ -140,13 +140,10 @@ fn retention_reports_and_replaces_a_corrupt_base() {
 }
 
 #[test]
-fn a_possible_or_actual_replay_divergence_is_reported() {
+fn a_replay_divergence_is_reported() {
     let cluster = Cluster::start(1, &[]);
     let archive = filled(&cluster);
     let (copy, path) = copy_with(&archive, "log");
-    rewrite(&path, |origin, _| origin.binary_version = "0.0.1".into());
-    copy.restore(&[]).0.expect(0, &["executed by Pontoon 0.0.1", "may differ"]);
-
     let archiver = archive.start(&cluster, &["--base-interval", "3s"]);
     cluster.wait_until("there's another base", || archive.objects("base").len() > 1);
     drop(archiver);
@@ -161,14 +158,14 @@ fn only_the_current_levels_revision_binds_an_archive() {
     let (archive, own) = (filled(&cluster), Revisions::known());
     let (copy, path) = copy_with(&archive, "log");
     rewrite(&path, |origin, _| origin.binary_version = format!("9.0.0+{own}.7"));
-    copy.restore(&[]).0.expect(0, &["executed by Pontoon 9.0.0"]);
+    copy.restore(&[]).0.expect(0, &[]);
 
     let mut other = own;
     *other.0.last_mut().unwrap() += 1;
     for version in [env!("CARGO_PKG_VERSION"), "9.0.0"] {
         let (copy, path) = copy_with(&archive, "log");
         rewrite(&path, |origin, _| origin.binary_version = format!("{version}+{other}"));
-        expect_refusal(&copy, &["another development build"]);
+        copy.expect_refusal(&[], &["another development build", pontoon_kv::EARLIER_BUILD_ADVICE]);
     }
 }
 

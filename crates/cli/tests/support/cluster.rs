@@ -415,8 +415,18 @@ impl SingleServer {
     }
 
     pub fn start_at(host: &str, port: u16, data: &Path, extra: &[&str]) -> SingleServer {
+        SingleServer::spawn(pontoon(&[]), host, port, data, extra)
+    }
+
+    /// Like [`SingleServer::start`], with another `pontoon` binary.
+    pub fn start_program(program: &str, data: &Path) -> SingleServer {
+        SingleServer::spawn(Command::new(program), "127.0.0.1", free_port(), data, &[])
+    }
+
+    fn spawn(mut command: Command, host: &str, port: u16, data: &Path, extra: &[&str]) -> SingleServer {
         let process = Process::spawn(
-            pontoon(&["serve", "--stop-on-stdin-eof", "--data", data.to_str().unwrap()])
+            command
+                .args(["serve", "--stop-on-stdin-eof", "--data", data.to_str().unwrap()])
                 .args(["--listen", &format!("{host}:{port}")])
                 .args(["--peer-listen", &format!("127.0.0.1:{}", free_port())])
                 .args(extra)

@@ -35,6 +35,15 @@ pub(crate) struct Usage {
     /// Memory that stays in use until the batch is written.
     pub(crate) kept_bytes: u64,
     pub(crate) sources: Sources,
+    pub(crate) features: Features,
+}
+
+/// The kinds of work in a batch that a [`Migration`](crate::Migration) must know about.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct Features {
+    pub(crate) stores_json: bool,
+    /// Whether a request has queried a search index.
+    pub(crate) queries: bool,
 }
 
 /// The scripts and libraries that have run recently, and that every replica has therefore compiled.

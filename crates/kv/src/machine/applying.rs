@@ -156,7 +156,7 @@ impl Entry {
 }
 
 /// Names the commands and keys of a proposal. Values and passwords stay out of logs.
-fn describe(proposal: &Proposal) -> String {
+pub(super) fn describe(proposal: &Proposal) -> String {
     let command = match proposal {
         Proposal::Server { command, .. } => command,
         Proposal::Admin { .. } => return "a change of members, users or settings".to_owned(),

@@ -426,5 +426,9 @@ impl EntryApplier<'_, '_> {
 /// Error for an entry that this replica can't decode. The replica must stop, not skip the entry,
 /// because other replicas may be able to decode it.
 pub(super) fn unreadable(entry: &Entry, error: DecodeError) -> StoreError {
-    StoreError::Failed(format!("log entry {} cannot be read: {error}", entry.index))
+    let text = format!("log entry {} cannot be read: {error}", entry.index);
+    match error {
+        DecodeError::EarlierBuild(_) => StoreError::Unsupported(text),
+        _ => StoreError::Failed(text),
+    }
 }

@@ -34,17 +34,20 @@ impl DataDirectory {
     ///
     /// Fails if that build may have executed the log differently, or the file can't be replaced.
     pub fn adopt(&self, own: &Revisions, level: FeatureLevel) -> Result<(), DirectoryError> {
-        check(&self.path, own, level)?;
+        if check(&self.path, own, level)?.need_migration_at(level) {
+            return Err(DirectoryError::NeedsMigration(self.path.clone()));
+        }
         mark(&self.path, own)
     }
 }
 
-/// Checks that a binary with these revisions may replay the directory's log, which ends at `level`.
-pub(crate) fn check(path: &Path, own: &Revisions, level: FeatureLevel) -> Result<(), DirectoryError> {
-    let marks = marks(path)?;
-    let agree = !marks.is_empty() && marks.iter().all(|(_, found)| found.of(level) == own.of(level));
-    match level.rules().revision.is_none() || agree {
-        true => Ok(()),
+/// Returns the revisions that have executed the directory's log, which ends at `level`. Fails unless
+/// a binary with the revisions `own` may replay or migrate that log.
+pub(crate) fn check(path: &Path, own: &Revisions, level: FeatureLevel) -> Result<Revisions, DirectoryError> {
+    // Several marks agree at the current level.
+    let found = marks(path)?.pop().map(|(_, found)| found).unwrap_or_default();
+    match found.of(level) == own.of(level) || found.need_migration_at(level) {
+        true => Ok(found),
         false => Err(DirectoryError::OtherRevision { path: path.to_owned(), level }),
     }
 }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use pontoon_archive_rules::{
     Catalog, Chain, Cutter, Fit, Kind, Moment, Object, Origin, Plan, Refusal, Retention, Segment, Shard,
-    Target, Timeline, apply,
+    Target, Timeline,
 };
 use pontoon_kv::{
     Applied, ArchiveRecord, Change, ClusterId, ClusterTime, Index, Machine, MemStore, state_hash,
@@ -259,7 +259,7 @@ impl Archive {
         for object in &plan.segments {
             let Contents::Segment(bytes) = &self.objects[&object.to_string()] else { panic!("no segment") };
             let (_, segment) = Segment::decode(bytes.clone()).expect("a segment can be read");
-            let replayed = chain.add(&segment).map(|entries| apply(&mut machine, entries));
+            let replayed = chain.add(&segment).map(|entries| machine.apply_all(entries));
             ensure!(matches!(replayed, Ok(Ok(()))), PROPERTY, "{object}: {replayed:?}");
         }
         Ok((Moment::of(&machine), state_hash(machine.store()).expect("it's in memory")))

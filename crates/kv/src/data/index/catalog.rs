@@ -26,8 +26,6 @@ const MATCHED_BYTES_PER_STEP: u64 = 256;
 
 /// The version of the definitions whose indexes lack lengths, spellings and a dictionary.
 const PRERELEASE_VERSION: u8 = 1;
-const PRERELEASE_INDEX: &str = "the data has a search index from a development build of 0.2.0, whose format is no \
-    longer supported: run `pontoon export` with that build, and import the result into a new cluster";
 
 /// The parsed definitions of all indexes, and the work that they have pending.
 ///
@@ -86,7 +84,9 @@ impl Catalog {
         let mut catalog = Catalog { is_paused, ..Catalog::default() };
         try_scan(reader, &[SYSTEM, INDEX_DEFINITION], &[SYSTEM, INDEX_DEFINITION + 1], |_, record| {
             if record.first() == Some(&PRERELEASE_VERSION) {
-                return Err(StoreError::Unsupported(PRERELEASE_INDEX.into()));
+                return Err(StoreError::Unsupported(
+                    crate::DecodeError::EarlierBuild("a search index").to_string(),
+                ));
             }
             // A slice would keep a whole block of the store in memory.
             let definition: Definition = decode(Bytes::copy_from_slice(&record))?;

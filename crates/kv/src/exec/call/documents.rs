@@ -67,6 +67,7 @@ impl Call<'_, '_> {
         origin: Origin,
         store: impl FnOnce(&mut Self, Layout) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
+        self.log().usage.features.stores_json = true;
         let layout = self.layout();
         let bytes = text_bytes as u64 * GROWTH_MAX;
         match origin {
@@ -79,6 +80,7 @@ impl Call<'_, '_> {
 
     /// Finishes the changes to a document, which the caller must save.
     pub(crate) fn close_document(&mut self, mut document: Document) -> Result<Collection, Failure> {
+        self.log().usage.features.stores_json = true;
         while document.depth() > 0 {
             document.leave(self)?;
         }

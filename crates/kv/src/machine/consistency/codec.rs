@@ -6,9 +6,6 @@ use crate::{
     codec::{Decoder, Encoding, put_bytes, put_list, put_varint},
 };
 
-const UNRELEASED_STEP: &str = "it is from another development build of 0.2.0: start the cluster with that build, \
-    run `pontoon backup`, and run `pontoon restore` with this one";
-
 impl Encoding for Step {
     const NAME: &'static str = "step of the consistency check";
     const VERSION: u8 = 1;
@@ -35,7 +32,7 @@ impl Encoding for Step {
 
     fn read(from: &mut Decoder) -> Result<Step, DecodeError> {
         Ok(match (from.byte()?, from.varint()?) {
-            (1 | 2 | 4, _) => return Err(DecodeError::Invalid(UNRELEASED_STEP)),
+            (1 | 2 | 4, _) => return Err(DecodeError::EarlierBuild("a step of the consistency check")),
             (3, round) => Step::End(Index(round)),
             (5, after) => Step::Begin { after: Index(after), bytes: from.varint()? },
             (6, round) => Step::Report(Index(round), read_digest(from)?.into()),

@@ -33,6 +33,9 @@ impl StoredIndex {
         last_field: Option<FieldId>,
     ) -> Result<Corrections, Failure> {
         self.check_intact()?;
+        if call.is_in_log() {
+            call.log().usage.features.queries = true;
+        }
         let mut collector = Collector { index: self, corrections: Corrections::default(), analyzed_bytes: 0 };
         collector.add_due(call)?;
         if self.state.is_backfilling() && last_field.unwrap_or(0) as u64 >= self.state.complete_fields {
