@@ -45,7 +45,34 @@ async fn no_write_is_lost_when_all_servers_are_killed_under_load() {
     block_in_place(|| cluster.assert_states_equal());
 }
 
-/// After a restart, a server replays all work since the last flush.
+#[test]
+fn only_a_crash_leaves_entries_to_replay() {
+    let mut cluster = Cluster::start(1, &[]);
+    let write = |cluster: &Cluster| {
+        let mut client = cluster.connect(1);
+        for batch in 0..200 {
+            let set = |key| vec!["SET".into(), format!("{batch}:{key}").into(), "value".into()];
+            assert!(
+                client.pipeline(&Vec::from_iter((0..100).map(set))).iter().all(|reply| *reply == Reply::Ok)
+            );
+        }
+    };
+    let replayed = |cluster: &mut Cluster| {
+        cluster.restart(1);
+        cluster.await_leader();
+        assert_eq!(cluster.connect(1).ask("DBSIZE"), Reply::Integer(20_000));
+        let log = cluster.log(1);
+        log.rsplit_once(" replay=").unwrap().1.split(' ').next().unwrap().parse::<u64>().unwrap()
+    };
+    write(&cluster);
+    cluster.kill(1);
+    assert!(replayed(&mut cluster) > 10);
+    write(&cluster);
+    assert!(cluster.terminate(1).0.success());
+    assert!(replayed(&mut cluster) <= 10, "{}", cluster.log(1));
+}
+
+/// After a crash, a server replays all work since the last flush.
 #[test]
 fn the_state_is_flushed_after_a_few_seconds_of_work() {
     let cluster = Cluster::start(1, &[]);

@@ -62,6 +62,7 @@ mod shell_prompt;
 mod split;
 mod standby;
 mod subscriber_counts;
+mod subscriber_restarts;
 mod support;
 mod teardown;
 mod timed;

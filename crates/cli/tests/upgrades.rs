@@ -100,7 +100,7 @@ fn only_the_current_levels_revision_binds_a_directory() {
     let mut cluster = Cluster::start(1, OLD);
     assert_eq!(cluster.connect(1).ask("SET key value"), Reply::Ok);
     let stop_as = |cluster: &mut Cluster, own: &Revisions, other: &Revisions| {
-        cluster.terminate(1);
+        cluster.kill(1);
         fs::rename(mark(cluster, own), mark(cluster, other)).unwrap();
     };
     let expect_tools = |cluster: &Cluster, code, parts: &[&str]| {

@@ -17,8 +17,8 @@ use crossbeam_channel::{Receiver, bounded};
 use pontoon_kv::{Addresses, DirectoryId, Evictor, keyspaces};
 use pontoon_replica::{Input, Role};
 use pontoon_storage::{
-    DataDirectory, ProgressFile, RunMark,
-    state::{Notice, Notify},
+    BacklogFile, DataDirectory, ProgressFile, RunMark,
+    state::{Notice, Notify, StateHandle},
 };
 use pontoon_wire::handshake::{Identity, TEXT_BYTES_MAX};
 use tokio::{
@@ -52,6 +52,9 @@ const INBOX_LEN_MAX: usize = 16_384;
 /// disconnecting clients, and closing files.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum time that a stop waits for the state to be flushed. The next start replays the rest.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// A running server, with its threads, its ports and its locked data directory.
 pub struct Server {
     core: CoreHandle,
@@ -61,6 +64,8 @@ pub struct Server {
     admin: Option<AdminPort>,
     network: Network,
     threads: Threads,
+    state: StateHandle,
+    backlog_file: BacklogFile,
     apply_watch: Arc<ApplyWatch>,
     failed: Receiver<String>,
     run_mark: RunMark,
@@ -153,8 +158,13 @@ impl Server {
         let evictor = Evictor::new(settings.client_memory_bytes_max / 8);
         let overrun = Arc::default();
         runtime.spawn(evict(evictor, core.clone(), state.clone(), Arc::clone(&overrun)));
-        let pin_view = pin_for_backups(move || state.view(), GROUP, fatal.clone());
+        let pinned_state = state.clone();
+        let pin_view = pin_for_backups(move || pinned_state.view(), GROUP, fatal.clone());
 
+        let backlog_file = BacklogFile::of(&directory);
+        if let Some(saved) = backlog_file.read() {
+            core.subscribers().restore_backlog(saved, recovered.machine.applied().index);
+        }
         core.publish_users(recovered.machine.users());
         let is_new_member = !settings.cluster.initial_members.contains_key(&settings.node)
             && recovered.machine.applied().index.0 == 0;
@@ -211,6 +221,8 @@ impl Server {
             admin,
             network,
             threads,
+            state,
+            backlog_file,
             apply_watch,
             failed,
             run_mark,
@@ -243,7 +255,7 @@ impl Server {
 
     /// Stops the server. Health checks fail for `drain_time`, so load balancers choose other
     /// servers. Then the server moves the clients that have asked for it, hands over leadership,
-    /// answers requests in flight, and closes connections and files.
+    /// answers requests in flight, closes connections, flushes the state, and closes its files.
     pub fn stop(self) {
         self.core.update_status(|status| status.is_draining = true);
         // A disk that hangs must not keep the server from handing over.
@@ -269,6 +281,7 @@ impl Server {
             thread::sleep(Duration::from_millis(10));
         }
         let server = self.disconnect();
+        server.flush();
         server.inbox.stop();
         if server.threads.have_ended_within(SHUTDOWN_TIMEOUT) {
             server.network.stop();
@@ -286,6 +299,23 @@ impl Server {
     /// be killed.
     pub fn abandon(self) {
         std::mem::forget(self.disconnect());
+    }
+
+    /// Flushes the state, so that the next start has little to replay. The replay would also have
+    /// refilled the subscribers' backlog, so that is saved too.
+    fn flush(&self) {
+        let deadline = Instant::now() + FLUSH_TIMEOUT;
+        if !self.state.flush_until(deadline) {
+            return tracing::warn!("the state wasn't flushed, so the next start will replay more of the log");
+        }
+        let Some(backlog) = self.core.subscribers().save_backlog() else { return };
+        let file = self.backlog_file.clone();
+        let (sender, written) = bounded(1);
+        // A thread of the runtime would hold up the exit if the disk hangs.
+        let _ = thread::Builder::new().spawn(move || sender.send(file.write(&backlog)));
+        if !matches!(written.recv_deadline(deadline), Ok(Ok(()))) {
+            tracing::warn!("the pub/sub backlog wasn't saved, so resuming subscribers may be disconnected");
+        }
     }
 
     fn disconnect(mut self) -> Server {

@@ -8,6 +8,7 @@
 //! unique to that log. On first startup, the server syncs the secret to `log/`, then writes
 //! `identity`, and only then opens the log.
 
+mod backlog;
 mod in_place;
 mod progress;
 pub(crate) mod revision;
@@ -27,6 +28,7 @@ use pontoon_kv::{DirectoryId, EARLIER_BUILD_ADVICE, FeatureLevel, GroupId, NodeI
 
 pub(crate) use self::unfinished::UnfinishedDirectory;
 pub use self::{
+    backlog::BacklogFile,
     in_place::{BEFORE_RECOVERY, InPlace},
     progress::{Progress, ProgressFile},
     running::RunMark,

@@ -36,7 +36,9 @@ mod read_pool;
 pub mod state;
 pub mod stopped;
 
-pub use directory::{DataDirectory, DirectoryError, DirectoryWatch, Owner, Progress, ProgressFile, RunMark};
+pub use directory::{
+    BacklogFile, DataDirectory, DirectoryError, DirectoryWatch, Owner, Progress, ProgressFile, RunMark,
+};
 pub use disk::{UnsupportedVersion, has_run_out};
 pub use disk_watch::DiskWatch;
 pub use log::{Log, LogOptions, RestoredLog, WriteError};

@@ -5,6 +5,8 @@
 //! Keyspace notifications are queued separately. Every write can produce one, so they would
 //! otherwise crowd out ordinary messages.
 
+mod saved;
+
 use std::{collections::VecDeque, iter, sync::Arc};
 
 use pontoon_kv::{Index, Message};

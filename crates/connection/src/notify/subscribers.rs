@@ -118,6 +118,19 @@ impl Subscribers {
         self.backlog.lock().on_applied(last);
     }
 
+    /// Encodes the backlog for the next start. Returns `None` if there is nothing to save.
+    pub fn save_backlog(&self) -> Option<Vec<u8>> {
+        self.backlog.lock().save()
+    }
+
+    /// Restores a saved backlog, unless it doesn't reach `last`, the last entry in the state. Call
+    /// this before any entry is applied.
+    pub fn restore_backlog(&self, saved: Bytes, last: Index) {
+        if let Some(backlog) = Backlog::load(saved, last, &self.ledger) {
+            *self.backlog.lock() = backlog;
+        }
+    }
+
     pub(crate) fn on_split_off(&self, index: Index) {
         self.backlog.lock().on_split_off(index);
     }

@@ -1,6 +1,10 @@
 //! Access to a state from threads other than the writer's.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    thread,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use parking_lot::RwLockReadGuard;
@@ -22,6 +26,19 @@ impl StateHandle {
     /// unless the store fails or stops.
     pub fn request_flush(&self) {
         self.generation().request_flush();
+    }
+
+    /// Makes all applied batches durable, and waits for that until `deadline`. Returns whether they
+    /// are durable. The deadline holds even if the disk hangs.
+    pub fn flush_until(&self, deadline: Instant) -> bool {
+        const POLL_INTERVAL: Duration = Duration::from_millis(2);
+        let generation = self.generation();
+        let applied = generation.applied();
+        generation.request_flush();
+        while generation.durable() < applied && generation.failure().is_none() && Instant::now() < deadline {
+            thread::sleep(POLL_INTERVAL);
+        }
+        generation.durable() >= applied
     }
 
     /// Requests urgent garbage collection of key ranges that are at least 25% garbage. Garbage
