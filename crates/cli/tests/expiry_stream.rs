@@ -70,7 +70,7 @@ fn a_forgotten_stream_stops_only_its_database_and_doctor_names_it() {
 fn unrecorded_keys_are_counted_and_reported() {
     let cluster = start(1);
     let mut client = cluster.connect(1);
-    assert_eq!(client.ask("SET __expired__ mine"), Reply::Ok);
+    client.ask("XADD __expired__ 18446744073709551615-18446744073709551615 last id");
     expire(&mut client, 3, 1);
     wait_until("INFO counts them", || {
         text(&client.ask("INFO stats")).contains("unrecorded_expired_keys:3\r")

@@ -33,6 +33,24 @@ pub enum Mutant {
     OwnClockExpiresKeys,
     /// An expired key is recorded although the command that removed it was undone.
     UndoneExpiryRecorded,
+    /// A key that is given a time in the past is deleted without a record.
+    OverdueKeyUnrecorded,
+    /// A write can replace the expiry stream with another type.
+    ExpiryStreamReplaced,
+    /// A write that takes a document past a limit of its index succeeds.
+    OversizedDocumentStored,
+    /// Every scorer ranks by BM25.
+    ScorerIgnored,
+    /// A read of pending entries stops at the limit for new deliveries.
+    PendingEntriesTruncated,
+    /// Subscribers stay connected although their keyspace notifications were dropped.
+    DroppedEventsIgnored,
+    /// A proxy can resume a subscription across dropped keyspace notifications.
+    RenewalCrossesGap,
+    /// An undecided read is repeated without waiting for a newer log entry.
+    UndecidedReadSkipsLog,
+    /// The cluster clock follows a majority's clocks backward, although it has never jumped.
+    ClockGoesBackUnprompted,
     /// A lagging cluster clock jumps ahead, although keys were given expiry times in the meantime.
     ClockCatchesUp,
     /// A script's random numbers depend on the script that ran before it.

@@ -82,7 +82,7 @@ fn an_entry_has_the_key_its_deadline_and_a_short_string() {
 fn only_an_expiry_in_a_database_with_the_setting_is_recorded() {
     let mut group = recording();
     for line in [
-        "SET past v PXAT 5",
+        "BATCH 2 3 SET zero v 3 PEXPIRE zero 0",
         "BATCH 2 3 SET negative v 3 EXPIRE negative -1",
         "BATCH 2 5 SET deleted v PX 9 2 DEL deleted",
         "BATCH 2 5 SET extended v PX 9 3 PEXPIRE extended 9000",
@@ -93,6 +93,85 @@ fn only_an_expiry_in_a_database_with_the_setting_is_recorded() {
     }
     group.idle(100);
     assert_eq!(group.pairs(HEAD).len(), 1, "only the extended key is left, and no stream");
+}
+
+#[test]
+fn a_deadline_that_has_already_passed_is_recorded() {
+    let mut group = recording();
+    group.run("RPUSH list x");
+    let (list, mut expected) = (group.dump("list"), Vec::new());
+    for (line, entry) in [
+        ("SET k new PXAT 1000", "deadline 1000 value new"),
+        ("SET k new XX GET EXAT 1", "deadline 1000 value new"),
+        ("MSETEX 1 k new PXAT 5", "deadline 5 value new"),
+        ("INCREX k PXAT 6", "deadline 6 value 2"),
+        ("GETEX k PXAT 7", "deadline 7 value 1"),
+        ("PEXPIREAT k 8", "deadline 8 value 1"),
+        ("EXPIREAT k -1", "deadline 0 value 1"),
+    ] {
+        group.run("SET k 1 PX 9000");
+        group.run(line);
+        assert_eq!(group.read("EXISTS k"), Reply::Integer(0), "{line}");
+        expected.push(format!("1000-{} key k {entry}", expected.len()));
+    }
+    group.run("SET k 1");
+    for (payload, entry) in [(group.dump("k"), "deadline 9 value 1"), (list, "deadline 9")] {
+        group.execute(words(&[&b"RESTORE"[..], b"k", b"9", &payload, b"REPLACE", b"ABSTTL"]));
+        expected.push(format!("1000-{} key k {entry}", expected.len()));
+    }
+    assert_eq!(entries(&group), expected);
+    assert_eq!(configure(&mut group, "db0-bytes-max=1"), Outcome::Done);
+    let reply = group.run("SET k v PXAT 5");
+    assert!(matches!(&reply, Reply::Error(text) if ErrorCode::OutOfMemory.begins(text)), "{reply:?}");
+}
+
+#[test]
+fn an_import_records_overdue_keys_when_it_finishes() {
+    let mut group = recording();
+    for line in [
+        "IMPORT BEGIN 0 id source",
+        "IMPORT APPLY 1 0 0 position 0 5 SET k v PXAT 5",
+        "IMPORT CUTOVER 1 1",
+        "IMPORT FINISH 1",
+    ] {
+        group.run(line);
+    }
+    group.idle(100);
+    assert_eq!(recorded_keys(&group), ["k"]);
+}
+
+#[test]
+fn nothing_gives_the_stream_another_type() {
+    let mut group = recording();
+    group.run("SET string v");
+    group.run("SADD set 1");
+    group.run(r#"EVAL "redis.call('SELECT', 1) redis.call('SET', '__expired__', 'v')" 0"#);
+    let payload = group.dump("set");
+    let lines = [
+        "SET __expired__ v",
+        "SET __expired__ v PXAT 5",
+        "MSET other v __expired__ v",
+        "RENAME string __expired__",
+        "COPY set __expired__ REPLACE",
+        "SUNIONSTORE __expired__ set",
+        "SORT set STORE __expired__",
+        r#"EVAL "redis.call('SELECT', 1) return redis.pcall('COPY', '__expired__', '__expired__', 'DB', 0, 'REPLACE')" 0"#,
+    ];
+    let restore = words(&[&b"RESTORE"[..], b"__expired__", b"0", &payload, b"REPLACE"]);
+    let is_refused = |reply: Reply| matches!(reply, Reply::Error(text) if text.contains("must be a stream"));
+    let move_in = r#"EVAL "redis.call('SELECT', 1) return redis.pcall('MOVE', '__expired__', 0)" 0"#;
+    assert!(is_refused(group.run(move_in)) && is_refused(group.run("LPUSH __expired__ x")));
+    for _ in ["without the stream", "with it"] {
+        let before = group.pairs(HEAD);
+        for request in lines.map(command).into_iter().chain([restore.clone()]) {
+            assert!(is_refused(group.execute(request.clone())), "{request:?}");
+        }
+        assert_eq!(group.pairs(HEAD), before);
+        group.run("XADD __expired__ * f v");
+    }
+    let taken = SettingConflict::NameTaken(Database::new(1).unwrap());
+    let enable = "db1-bytes-max=99999 db1-record-expired=1";
+    assert_eq!(configure(&mut group, enable), refused(Refusal::Conflict(taken)));
 }
 
 #[test]
@@ -211,10 +290,13 @@ fn one_request_cannot_queue_more_than_its_memory_budget() {
 fn keys_expire_unrecorded_while_the_stream_is_blocked() {
     let last_but_one = format!("XADD __expired__ {}-{} f v", u64::MAX, u64::MAX - 1);
     for (line, unrecorded) in [("SET __expired__ mine", 2), (&last_but_one[..], 1)] {
-        let mut group = recording();
+        // Only an older level lets the name have another type.
+        let mut group = Group::at_level(FeatureLevel::THIRD);
+        configure(&mut group, "db0-bytes-max=1073741824 db0-record-expired=1");
         for line in [line, "SET a v PX 5", "SET b v PX 5", "SET later v PX 200"] {
             group.run(line);
         }
+        assert_eq!(group.upgrade(), Outcome::Done);
         group.idle(100);
         assert_eq!((group.machine.unrecorded_keys(), group.read("DBSIZE")), (unrecorded, Reply::Integer(2)));
         assert!(stream(&group).unwrap().is_blocked);

@@ -49,6 +49,8 @@ pub(crate) struct Model {
     databases: [BTreeMap<Bytes, Key>; DATABASES],
     /// The entries that each database has yet to append to its expiry stream.
     due: [Vec<DueEntry>; DATABASES],
+    /// The fields of recorded entries that weren't due before the current request.
+    unexplained: Vec<(Database, Vec<Bytes>)>,
     /// The last reply to a `DUMP`, and its value.
     dump: Option<(Bytes, Value)>,
     limits: Limits,
@@ -103,6 +105,18 @@ impl Model {
         state: State,
     ) {
         self.expire(now_ms);
+        self.check_request(request, is_well_formed, reply, now_ms, state);
+        self.check_explained();
+    }
+
+    fn check_request(
+        &mut self,
+        request: &Command,
+        is_well_formed: bool,
+        reply: &Reply,
+        now_ms: u64,
+        state: State,
+    ) {
         if is_oom(reply) || self.check_slots(request, reply) {
             return self.compare_keys_of(request, state);
         }
@@ -134,9 +148,12 @@ impl Model {
         let database = command.database().number().into();
         let (name, args) = (command.name(), command.args());
         let expected = Call { model: self, database, now_ms, name, args, reply }.execute(command.spec());
-        for key in command.keys() {
-            if self.databases[database].get_mut(key).is_some_and(|key| !key.survives(now_ms)) {
-                self.databases[database].remove(key);
+        for name in command.keys() {
+            if self.databases[database].get_mut(name).is_some_and(|key| !key.survives(now_ms))
+                && let Some(key) = self.databases[database].remove(name)
+                && let Some(deadline_ms) = key.expiry_ms.filter(|expiry_ms| *expiry_ms <= now_ms)
+            {
+                self.on_overdue(command.database(), name, &key, deadline_ms);
             }
         }
         match expected {

@@ -26,7 +26,7 @@ use crate::{
 
 const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };
 /// Cluster time of the first entry: September 2001.
-const START_MS: u64 = 1_000_000_000_000;
+pub(crate) const START_MS: u64 = 1_000_000_000_000;
 
 /// A run ends early after this much work, so that a large state doesn't take the time of a thousand
 /// small ones. Checking a record counts 1, and so does each 100 bytes of a request or a reply.

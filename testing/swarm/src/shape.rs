@@ -221,6 +221,12 @@ impl Shape {
         let expire = Syntax::all().iter().find(|syntax| syntax.line == "PEXPIRE key soon-ms");
         let times = 1 + self.commands.0.len() / 4;
         self.commands.0.extend(vec![expire.expect("commands.txt has this line"); times]);
+        // A third of these times have passed.
+        self.commands.0.extend(Syntax::all().iter().filter(|syntax| {
+            ["SET key value PXAT time-ms", "PEXPIREAT key time-ms"]
+                .iter()
+                .any(|line| syntax.line.starts_with(line))
+        }));
         self.pause_ms_max = self.pause_ms_max.max(2);
         self
     }

@@ -109,7 +109,13 @@ fn change(call: &mut Call, scale: i64, base: Option<ClusterTime>) -> Result<Repl
         return Ok(Reply::Integer(0));
     }
     // A negative expiry becomes 0, which has also passed.
-    call.set_expiry(opened, Some(ClusterTime(expiry.max(0).cast_unsigned())))?;
+    let expiry = ClusterTime(expiry.max(0).cast_unsigned());
+    if base.is_some() && expiry <= call.expired_until() {
+        // A TTL such as -1 cancels a timer, whereas a Unix time in the past fires it.
+        call.remove(opened)?;
+    } else {
+        call.set_expiry(opened, Some(expiry))?;
+    }
     Ok(Reply::Integer(1))
 }
 

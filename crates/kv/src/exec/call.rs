@@ -165,7 +165,8 @@ impl<'a, 's> Call<'a, 's> {
             result = Err(failure);
         }
         if let (State::Log(state), Some(savepoint)) = (&mut self.state, savepoint) {
-            if let Some(error) = mem::take(&mut state.sizes).violation(self.limits) {
+            let size_violation = mem::take(&mut state.sizes).violation(self.limits);
+            if let Some(error) = size_violation.or(state.expired.take_violation()) {
                 result = result.and(Err(error.into()));
             }
             self.budget.is_undone = result.is_err();

@@ -14,9 +14,9 @@ use pontoon_resp::cluster::Slot;
 use super::{metadata, split};
 use crate::{
     Applied, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, Database, DecodeError, FeatureLevel,
-    Limits, Members, Outcome, Reader, Refusal, SplitRefusal, StoreError,
+    Limits, Members, Outcome, Reader, Refusal, SettingConflict, SplitRefusal, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
-    data::{metadata::USERS, overlay::Overlay},
+    data::{expiry, metadata::USERS, overlay::Overlay},
     exec::acl::{UserChange, UserId, Users},
     store::{
         layout::{CLUSTER, SETTING, SYSTEM, corrupt, system_key},
@@ -154,12 +154,12 @@ pub(crate) fn change(
             Arc::make_mut(members).announce(*node, *directory, addresses, *levels, state)
         }
         Change::Remove { node } => Arc::make_mut(members).remove(*node, state),
-        Change::Set { settings } => set(settings, Arc::make_mut(members), state),
+        Change::Set { settings } => set(settings, Arc::make_mut(members), state)?,
         Change::Initialize { .. } if members.cluster.id.is_some() => Outcome::Done,
         Change::Initialize { id, settings } => {
             let members = Arc::make_mut(members);
             members.cluster.set(ClusterRecord { id: Some(*id), ..members.cluster }, state);
-            set(settings, members, state)
+            set(settings, members, state)?
         }
         Change::RecordBackup { unix_seconds } => {
             let cluster = &mut Arc::make_mut(members).cluster;
@@ -236,11 +236,15 @@ fn change_users(
 }
 
 /// Changes all of these settings, or none. Writes only the records whose value changes.
-fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'_>) -> Outcome {
+fn set(
+    settings: &[(Bytes, Bytes)],
+    members: &mut Members,
+    state: &mut Overlay<'_>,
+) -> Result<Outcome, StoreError> {
     let mut changed = members.limits;
     let mut records = Vec::new();
     for (name, text) in settings {
-        let Some(next) = changed.with(name, text) else { return Outcome::Refused(Refusal::Setting) };
+        let Some(next) = changed.with(name, text) else { return Ok(Outcome::Refused(Refusal::Setting)) };
         if next != changed {
             let key = [&[SYSTEM, SETTING], &name[..]].concat();
             records.push((key.into(), SettingRecord { text: text.clone() }.encode()));
@@ -249,15 +253,24 @@ fn set(settings: &[(Bytes, Bytes)], members: &mut Members, state: &mut Overlay<'
     }
     let has_shards = members.has_shards();
     if has_shards && changed.cluster_mode != members.limits.cluster_mode {
-        return Outcome::Refused(Refusal::Split(SplitRefusal::StaysStrict));
+        return Ok(Outcome::Refused(Refusal::Split(SplitRefusal::StaysStrict)));
     }
     if let Err(conflict) = changed.check_conflicts(&members.pins) {
-        return Outcome::Refused(Refusal::Conflict(conflict));
+        return Ok(Outcome::Refused(Refusal::Conflict(conflict)));
+    }
+    for database in Database::all() {
+        let begins_recording = changed.records_expired(database) && !members.limits.records_expired(database);
+        if begins_recording
+            && changed.level.rules().reserves_expiry_stream
+            && expiry::stream::is_name_taken(state, database)?
+        {
+            return Ok(Outcome::Refused(Refusal::Conflict(SettingConflict::NameTaken(database))));
+        }
     }
     members.limits = changed;
     if has_shards && !records.is_empty() {
         state.entry.mark_new_metadata();
     }
     records.into_iter().for_each(|(key, record)| state.put(key, Some(record)));
-    Outcome::Done
+    Ok(Outcome::Done)
 }

@@ -4,10 +4,13 @@
 //! entries are outstanding. A run consumes the streams after each log entry, so requests never
 //! see them.
 
+use std::mem;
+
 use bytes::Bytes;
 use pontoon_kv::{Command, Database, Reply, layout::CHUNK_BYTES};
 
-use super::{Key, Model, Value, bytes, items, unwrapped};
+use super::{Key, Model, Value, bytes, items, parse, unwrapped};
+use crate::run::START_MS;
 
 /// A stream entry that is due, because its key has expired.
 #[derive(Debug)]
@@ -36,14 +39,35 @@ impl Model {
         }
     }
 
-    /// Panics unless each entry in this reply to `XRANGE` is due.
+    /// Notes a key that a command has left with an expiry in the past.
+    pub(super) fn on_overdue(&mut self, database: Database, name: &Bytes, key: &Key, deadline_ms: u64) {
+        if self.limits.records_expired(database) && self.limits.level.rules().records_overdue_keys {
+            let entry = DueEntry { fields: fields(name, key, deadline_ms), is_certain: true };
+            self.due[usize::from(database.number())].push(entry);
+        }
+    }
+
+    /// Takes note of a reply to `XRANGE`. An entry that isn't due yet must be explained by the
+    /// request that the state machine has just executed.
     pub(crate) fn check_recorded(&mut self, database: Database, entries: &Reply) {
-        let due = &mut self.due[usize::from(database.number())];
         for entry in items(entries) {
             let fields: Vec<Bytes> = items(&items(entry)[1]).iter().map(bytes).cloned().collect();
-            let at = due.iter().rposition(|due| due.fields == fields);
-            due.remove(at.unwrap_or_else(|| panic!("{fields:?} isn't due in database {database}")));
+            if !self.take_due(database, &fields) {
+                self.unexplained.push((database, fields));
+            }
         }
+    }
+
+    /// Panics unless each recorded entry was due.
+    pub(super) fn check_explained(&mut self) {
+        for (database, fields) in mem::take(&mut self.unexplained) {
+            assert!(self.take_due(database, &fields), "{fields:?} isn't due in database {database}");
+        }
+    }
+
+    fn take_due(&mut self, database: Database, fields: &[Bytes]) -> bool {
+        let due = &mut self.due[usize::from(database.number())];
+        due.iter().rposition(|due| due.fields == fields).map(|at| due.remove(at)).is_some()
     }
 
     /// Panics if an entry is still due. The reaper must have no work.
@@ -57,6 +81,15 @@ impl Model {
     pub(super) fn doubt_due_entries(&mut self, request: &Command) {
         if request.parts().iter().any(|part| matches!(unwrapped(part).name(), "flushdb" | "flushall")) {
             self.due.iter_mut().flatten().for_each(|due| due.is_certain = false);
+        }
+        // Only an absolute time in the request can lie before the start of the run.
+        if self.limits.level.rules().records_overdue_keys {
+            for (database, fields) in mem::take(&mut self.unexplained) {
+                let is_overdue = parse::<u64>(&fields[3]).is_ok_and(|deadline_ms| deadline_ms < START_MS);
+                if !self.take_due(database, &fields) && !is_overdue {
+                    self.unexplained.push((database, fields));
+                }
+            }
         }
     }
 }

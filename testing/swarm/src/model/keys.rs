@@ -32,8 +32,9 @@ impl Call<'_> {
                 self.replace(key, dump.ok_or(NoReply::NoOpinion)?.1);
                 Reply::Ok
             }
-            ("pexpire", [key, ms]) => {
-                let expiry_ms = now_ms + parse::<u64>(ms)?;
+            ("pexpire", [key, ms]) if parse::<i64>(ms)? <= 0 => flag(keys.remove(key).is_some()),
+            ("pexpire" | "pexpireat", [key, ms]) => {
+                let expiry_ms = parse::<u64>(ms)? + if name == "pexpire" { now_ms } else { 0 };
                 flag(keys.get_mut(key).map(|key| key.expiry_ms = Some(expiry_ms)).is_some())
             }
             ("persist", [key]) => flag(keys.get_mut(key).and_then(|key| key.expiry_ms.take()).is_some()),

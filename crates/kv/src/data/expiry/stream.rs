@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::parts::Reaping;
 use crate::{
-    ClusterTime, Corruption, Database, Failure, Limits, Reader, StoreError, Touch,
+    ClusterTime, CommandError, Corruption, Database, Failure, Limits, Reader, StoreError, Touch,
     data::{
         collection::{Collection, Kind, Stream, StreamId},
         counts::key_bytes,
@@ -19,12 +19,18 @@ use crate::{
         record::{Head, Revision, Stored, Value},
     },
     mutants::{Mutant, planted},
+    store::layout::database_of,
 };
 
 /// The name of the stream to which a database with `dbN-record-expired` appends its expired keys.
 pub const EXPIRY_STREAM: &str = "__expired__";
 
 const NAME: &[u8] = EXPIRY_STREAM.as_bytes();
+
+const RESERVED: CommandError = CommandError::new(
+    "WRONGTYPE not executed: __expired__ must be a stream, because the database records its expired keys \
+     there; use another key",
+);
 
 /// The price of appending a key to the stream, in addition to copying its bytes.
 const APPEND_STEPS: u64 = 2;
@@ -39,6 +45,8 @@ pub(crate) struct ExpiredKeys {
     /// A copy of [`Limits::recording_databases`].
     pub(crate) databases: u16,
     queue: Vec<ExpiredKey>,
+    /// Whether the running command has given a stream's name to a value of another type.
+    has_displaced_stream: bool,
 }
 
 #[derive(Debug)]
@@ -65,6 +73,16 @@ pub struct ExpiryStream {
 }
 
 impl ExpiredKeys {
+    /// Returns the error with which the running command must be undone, if there is one.
+    #[inline]
+    pub(crate) fn take_violation(&mut self) -> Option<CommandError> {
+        mem::take(&mut self.has_displaced_stream).then_some(RESERVED)
+    }
+
+    fn is_recording(&self, database: Database) -> bool {
+        self.databases & (1 << database.number()) != 0
+    }
+
     pub(in crate::data) fn mark(&self) -> usize {
         self.queue.len()
     }
@@ -99,7 +117,7 @@ impl ExpiredKey {
 
 /// Queues a key that has expired and was just removed, if its database records expired keys.
 pub(super) fn enqueue(state: &mut Overlay<'_>, database: Database, key: &[u8], head: &Head) {
-    if state.expired.databases & (1 << database.number()) == 0 {
+    if !state.expired.is_recording(database) {
         return;
     }
     let value = match &head.value {
@@ -118,6 +136,40 @@ pub(super) fn enqueue(state: &mut Overlay<'_>, database: Database, key: &[u8], h
     state.usage.steps += APPEND_STEPS;
     state.usage.add_record(2 * key.bytes() as usize, false);
     state.expired.queue.push(key);
+}
+
+/// Notes a new head record, in case it displaces an expiry stream. A key that already has another
+/// type can still be changed, so that it can be moved out of the way.
+#[inline]
+pub(in crate::data) fn note_head(
+    state: &mut Overlay<'_>,
+    store_key: &[u8],
+    key: &[u8],
+    old: Option<&Head>,
+    new: &Head,
+) {
+    if key == NAME
+        && state.expired.is_recording(database_of(store_key))
+        && state.level.rules().reserves_expiry_stream
+        && !planted(Mutant::ExpiryStreamReplaced)
+    {
+        state.expired.has_displaced_stream |= !is_stream(new) && old.is_none_or(is_stream);
+    }
+}
+
+/// Whether this shard has a key of another type under the name of a database's stream.
+pub(crate) fn is_name_taken(state: &mut Overlay<'_>, database: Database) -> Result<bool, StoreError> {
+    let store_key = state.head_key(database, NAME);
+    let head = if state.databases.owns(&store_key) { state.head(&store_key, NAME)? } else { None };
+    Ok(head.is_some_and(|head| {
+        head.revision >= state.databases[database].at
+            && head.end().is_none_or(|end| end > state.entry.now())
+            && !is_stream(&head)
+    }))
+}
+
+fn is_stream(head: &Head) -> bool {
+    matches!(head.value, Value::Collection(Collection { kind: Kind::Stream, .. }))
 }
 
 /// Appends the queued keys to their streams, and returns how many couldn't be recorded. This must

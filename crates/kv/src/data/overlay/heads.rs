@@ -10,6 +10,7 @@ use crate::{
     ClusterTime, Database, Encoding, StoreError, Touch,
     data::{
         counts::{Counts, key_bytes},
+        expiry,
         index::ChangeKind,
         record::{Head, Revision, Value},
         removals::Removal,
@@ -99,7 +100,10 @@ impl Overlay<'_> {
             self.sizes.new_key_bytes = self.sizes.new_key_bytes.max(user_key.len());
         }
         match new {
-            Some(head) => self.put_head(store_key, user_key, head),
+            Some(head) => {
+                expiry::stream::note_head(self, &store_key, user_key, old, head);
+                self.put_head(store_key, user_key, head);
+            }
             None => self.put(store_key, None),
         }
         Ok(())

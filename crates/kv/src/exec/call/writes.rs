@@ -6,6 +6,7 @@ use super::Call;
 use crate::{
     Audience, ClusterTime, CommandError, Database, Failure, FixedLimit, Reply,
     data::record::{Head, Stored, Value},
+    mutants::{Mutant, planted},
     store::layout::{CHUNK_BYTES, database_of},
 };
 
@@ -74,7 +75,7 @@ impl Call<'_, '_> {
         self.check_budget()
     }
 
-    /// Sets a key to a string with an expiry. If the expiry has passed, removes the key instead.
+    /// Sets a key to a string with an expiry. If the expiry has passed, the key doesn't stay.
     pub(crate) fn write_until(
         &mut self,
         opened: OpenKey<'_>,
@@ -94,8 +95,15 @@ impl Call<'_, '_> {
         events: &[&'static str],
     ) -> Result<(), Failure> {
         self.check_limits(opened.key, value.len() as u64)?;
-        if expiry.is_some_and(|expiry| expiry <= self.expired_until()) {
-            return self.remove(opened);
+        if let Some(deadline) = expiry.filter(|expiry| *expiry <= self.expired_until()) {
+            if !self.records_overdue_keys() {
+                return self.remove(opened);
+            }
+            // The key is stored first, so that it needs room like any other timer.
+            let key = opened.key;
+            self.write_as(opened, value, None, events)?;
+            let opened = self.open(key)?;
+            return self.expire_at_once(opened, deadline);
         }
         if expiry.is_some() && self.are_disks_full() {
             self.count_renewal(&opened, value);
@@ -123,13 +131,33 @@ impl Call<'_, '_> {
         opened: OpenKey<'_>,
         expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
-        if expiry.is_some_and(|expiry| expiry <= self.expired_until()) {
-            return self.remove(opened);
+        if let Some(deadline) = expiry.filter(|expiry| *expiry <= self.expired_until()) {
+            return self.expire_at_once(opened, deadline);
         }
         let head = opened.head.expect("only a key that exists has an expiry");
         self.log().set_expiry(opened.store_key, opened.key, &head, expiry)?;
         self.notify_of(opened.key, if expiry.is_some() { "expire" } else { "persist" });
         self.check_budget()
+    }
+
+    /// Removes an existing key whose new deadline has already passed. Redis deletes such a key,
+    /// but a timer must fire even if its deadline has passed while the request was in transit.
+    fn expire_at_once(&mut self, opened: OpenKey<'_>, deadline: ClusterTime) -> Result<(), Failure> {
+        if !self.records_overdue_keys() {
+            return self.remove(opened);
+        }
+        let head = opened.head.expect("only a key that exists has an expiry");
+        let database = self.database();
+        let state = self.log();
+        state.remove(opened.store_key, opened.key, &head)?;
+        state.notify_expired(database, opened.key, &Head { expiry: Some(deadline), ..head });
+        self.check_budget()
+    }
+
+    fn records_overdue_keys(&self) -> bool {
+        self.limits.records_expired(self.database())
+            && self.rules().records_overdue_keys
+            && !planted(Mutant::OverdueKeyUnrecorded)
     }
 
     /// Moves the value and the expiry of an existing key to another key.

@@ -37,6 +37,11 @@ const LEVEL_1: Rules = Rules {
     search: false,
     bloom_filters: false,
     empty_categories: false,
+    records_overdue_keys: false,
+    reserves_expiry_stream: false,
+    enforces_index_limits: false,
+    scorers: false,
+    rereads_all_pending: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -75,6 +80,11 @@ const LEVEL_4: Rules = Rules {
     // Open, so raise the revision with every change to a write's result or step count.
     is_frozen: false,
     empty_categories: true,
+    records_overdue_keys: true,
+    reserves_expiry_stream: true,
+    enforces_index_limits: true,
+    scorers: true,
+    rereads_all_pending: true,
     ..LEVEL_3
 };
 
@@ -120,6 +130,17 @@ pub struct Rules {
     pub bloom_filters: bool,
     /// Whether ACL rules can name the categories of the Redis types that Pontoon lacks.
     pub empty_categories: bool,
+    /// Whether `dbN-record-expired` also records a key that is given a Unix time in the past.
+    pub records_overdue_keys: bool,
+    /// Whether `__expired__` can only be a stream while its database has `dbN-record-expired`.
+    pub reserves_expiry_stream: bool,
+    /// Whether a write is refused if it takes a document past a limit of an index, and a schema if
+    /// a path may select several vectors. Otherwise, such documents are left out of the index.
+    pub enforces_index_limits: bool,
+    /// Whether `SCORER` selects a query's formula. Otherwise, every name means `BM25STD`.
+    pub scorers: bool,
+    /// Whether `XREADGROUP` with an id fails if it can't return all requested pending entries.
+    pub rereads_all_pending: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so

@@ -25,6 +25,12 @@ pub enum SettingConflict {
          span shards: run `pontoon pin {0}:SLOT` before the first split, or leave db{0}-record-expired off"
     )]
     Spread(Database),
+    /// The name of the stream belongs to a key of another type.
+    #[error(
+        "db{0}-record-expired needs the key __expired__ for its stream, but it has another type: rename or \
+         delete that key first"
+    )]
+    NameTaken(Database),
 }
 
 impl Limits {
