@@ -227,6 +227,19 @@ fn deliveries_and_trims_stay_within_the_step_budget() {
 }
 
 #[test]
+fn a_read_of_pending_entries_is_complete_or_an_error() {
+    let mut group = Group::new();
+    fill(&mut group, 15_000);
+    while !delivered(group.serve("XREADGROUP GROUP g c STREAMS s >")).is_empty() {}
+    let mut reread =
+        |count| delivered(group.serve(&format!("XREADGROUP GROUP g c {count} STREAMS s 0"))).len();
+    assert_eq!(["", "COUNT 12000"].map(&mut reread), [15_000, 12_000]);
+    group.set_limits(Limits { value_bytes_max: 1 << 10, reply_bytes_max: 1 << 10, ..group.limits });
+    assert_eq!(group.serve("XREADGROUP GROUP g c STREAMS s 0"), Reply::from(CommandError::REPLY_TOO_LARGE));
+    assert_eq!(delivered(group.serve("XREADGROUP GROUP g c COUNT 2 STREAMS s 0")), ["1-0", "2-0"]);
+}
+
+#[test]
 fn remembered_stream_ids_are_bounded_in_age_and_number() {
     let (mut random, mut group) = (Rng::new(1), Group::new());
     group.serve("XADD s 1 f v");

@@ -15,6 +15,7 @@ use crate::{
         collection::{Direction, Group, Pending, Stream, StreamId, next_count},
         read_ahead::Upcoming,
     },
+    mutants::{Mutant, planted},
     redis::{argv::Options, numbers::parse_integer},
     store::layout::corrupt,
 };
@@ -22,6 +23,9 @@ use crate::{
 /// `CLAIM` sets deleted entries aside once it meets this many, so later calls needn't skip them
 /// again. Smaller numbers stay in place, because `XSETID` allows their ids to be reused.
 const SET_ASIDE_MIN: usize = 64;
+
+/// Memory of a pending entry and its id. Prices can't use `size_of`, which depends on the compiler.
+const PENDING_BYTES: usize = 48;
 
 /// Arguments of an `XREAD`: `[COUNT count] [MAXCOUNT count] [MAXSIZE bytes] [BLOCK ms] STREAMS
 /// key... id...`. An `XREADGROUP` also has `GROUP group consumer` and `[NOACK] [CLAIM ms]`.
@@ -203,6 +207,7 @@ pub(super) fn xread(call: &mut Call) -> Result<Reply, Failure> {
 pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
     let mut request = ReadArguments::parse(call.args(), true, call.level())?;
     let Some([group_name, consumer_name]) = request.group else { unreachable!("the parser checks this") };
+    let requested_count = request.count_max;
     request.count_max = request.count_max.min((delivered_max(call) / request.keys.len() as u64).max(1));
     let mut streams = Vec::new();
     for (key, id) in request.keys.iter().zip(request.ids) {
@@ -226,7 +231,7 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
         }
         let found = if let Some(first) = last_id.next() {
             let consumer = stream.see_consumer(call, key, &group, consumer_name, false)?;
-            Some(deliver_again(call, &mut stream, &group, consumer, first, &mut request)?)
+            Some(deliver_again(call, &mut stream, &group, consumer, first, requested_count, &mut request)?)
         } else {
             let delivery = Delivery::choose(call, &stream, &group, &mut request, streams.is_empty())?;
             let is_pending = !request.no_ack;
@@ -394,26 +399,35 @@ fn with_numbers(mut entry: Reply, idle_ms: u64, deliveries: u64) -> Reply {
 }
 
 /// Delivers a consumer's pending entries again, from the id `first` on.
+///
+/// The limits of a write fail the command instead of shortening its reply, because a consumer that
+/// recovers with a single call would never see the remaining entries.
 fn deliver_again(
     call: &mut Call,
     stream: &mut Stream,
     group: &Group,
     consumer: u32,
     first: StreamId,
+    requested_count: u64,
     request: &mut ReadArguments,
 ) -> Result<Vec<Reply>, Failure> {
+    let is_complete = call.rules().rereads_all_pending && !planted(Mutant::PendingEntriesTruncated);
+    let count_max = if is_complete { requested_count } else { request.count_max };
     let mut own = Vec::new();
     let mut found = Vec::new();
     stream.visit_pending(call, group, Some(consumer), first, &mut |call, id, pending| {
         call.spend(1)?;
+        if is_complete {
+            call.hold(PENDING_BYTES)?;
+        }
         own.push((id, pending));
-        Ok((own.len() as u64) < request.count_max)
+        Ok((own.len() as u64) < count_max)
     })?;
     let mut own = Upcoming::new(call, &own);
     while let Some(&(id, pending)) = own.next(call, |probe, (id, _)| stream.probe_delivery(probe, group, *id))
     {
         let entry = match stream.get(call, id)? {
-            Some(fields) if !found.is_empty() && !has_room(call, &fields) => break,
+            Some(fields) if !is_complete && !found.is_empty() && !has_room(call, &fields) => break,
             Some(fields) => {
                 let delivered_ms = call.now().0;
                 let deliveries = next_count(pending.deliveries);
