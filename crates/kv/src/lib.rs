@@ -76,7 +76,7 @@ pub use data::{
     collection::SIZE_THRESHOLDS,
     expiry::stream::{EXPIRY_STREAM, ExpiryStream, expiry_streams},
     failure::Failure,
-    observer::{Audience, Message, Observer},
+    observer::{Audience, Gap, Message, Observer},
     read_ahead::ReadAhead,
     subscriptions::{SUBSCRIPTION_LEASE_MS, Topic},
     touches::Touch,

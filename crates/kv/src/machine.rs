@@ -508,6 +508,9 @@ impl<S: Store> Machine<S> {
         if let Some(observer) = self.observer.as_ref().filter(|_| state.touches.are_wanted) {
             observer.on_touches(state.touches.take());
         }
+        if let (Some(observer), Some((last, gaps))) = (&self.observer, state.outbox.gaps()) {
+            observer.on_gaps(last, gaps);
+        }
         let (batch, messages) = state.finish();
         if let Some(observer) = &self.observer {
             observer.on_entries(self.applied.index, &batch, messages);

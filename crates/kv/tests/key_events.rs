@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use pontoon_kv::{EventFlags, Limits, Message, Observer, Reply, WriteBatch};
+use pontoon_kv::{EventFlags, Gap, Limits, Message, Observer, Reply, WriteBatch};
 
 use crate::common::{Group, command, entry_at, plain, restore};
 
@@ -200,6 +200,10 @@ impl Observer for Subscriber {
         self.0.lock().unwrap().extend(events);
     }
 
+    fn on_gaps(&self, _: pontoon_kv::Index, gaps: Vec<Gap>) {
+        self.0.lock().unwrap().push(format!("{gaps:?}"));
+    }
+
     fn on_snapshot(&self) {}
 }
 
@@ -313,7 +317,9 @@ fn the_events_of_an_entry_are_bounded_in_bytes() {
     let subscriber = Subscriber::of(&mut group);
     let script = "for i = 1, 1000 do redis.call('set', ARGV[1], '') end";
     group.run(&format!("EVAL \"{script}\" 0 {}", "k".repeat(1 << 16)));
-    assert_eq!(subscriber.take().len(), 257, "the 257th key exceeds 16 MiB");
+    let events = subscriber.take();
+    assert_eq!(events[0], format!("{:?}", [Gap::Prefix("__keyspace@0__:".into())]));
+    assert_eq!(events[1..].len(), 257, "the 257th key exceeds 16 MiB");
 }
 
 #[test]
@@ -330,7 +336,7 @@ fn an_entry_has_the_same_events_in_any_batch() {
         for batch in entries.chunks(batch_len) {
             group.machine.apply(batch).unwrap();
         }
-        subscriber.take().len()
+        subscriber.take().iter().filter(|event| event.ends_with(" set")).count()
     };
     assert_eq!([events(1), events(2)], [267, 267]);
 }

@@ -36,7 +36,7 @@ pub(super) struct Backlog {
 struct Queue {
     messages: VecDeque<Arc<Delivery>>,
     bytes: usize,
-    /// The position of the most recently evicted message.
+    /// The queue has every message after this position.
     dropped: Position,
 }
 
@@ -67,6 +67,11 @@ impl Backlog {
         self.slots_lost_at = self.end;
     }
 
+    /// Records that the entries up to this one lack some of their keyspace notifications.
+    pub(super) fn on_events_dropped(&mut self, last: Index) {
+        self.key_events.dropped = Position::start_of(Index(last.0 + 1));
+    }
+
     /// Records that a snapshot has replaced entries, with their messages.
     pub(super) fn on_gap(&mut self) {
         self.start = None;
@@ -88,7 +93,8 @@ impl Backlog {
             return None;
         }
         let mut published = self.published.after(position)?.peekable();
-        let mut events = self.key_events.after(if with_key_events { position } else { self.end })?.peekable();
+        let events = if with_key_events { Some(self.key_events.after(position)?) } else { None };
+        let mut events = events.into_iter().flatten().peekable();
         Some(iter::from_fn(move || {
             let event =
                 events.next_if(|own| published.peek().is_none_or(|other| own.position < other.position));
@@ -105,7 +111,7 @@ impl Queue {
             && let Some(oldest) = self.messages.pop_front()
         {
             self.bytes -= oldest.bytes();
-            self.dropped = oldest.position;
+            self.dropped = self.dropped.max(oldest.position);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::{Index, Message, Observer, Touch, WriteBatch};
+use pontoon_kv::{Gap, Index, Message, Observer, Touch, WriteBatch};
 use pontoon_resp::cluster::SlotRange;
 
 use super::{BlockedClients, Subscribers, Trackers};
@@ -36,6 +36,10 @@ impl Observer for Notifier {
         messages.retain(|message| message.channel != SWITCH_MASTER);
         self.subscribers.deliver(messages);
         self.subscribers.on_applied(last);
+    }
+
+    fn on_gaps(&self, last: Index, gaps: Vec<Gap>) {
+        self.subscribers.on_gaps(last, &gaps);
     }
 
     fn wants_touches(&self) -> bool {

@@ -6,6 +6,7 @@
 
 mod changes;
 mod feed;
+mod gaps;
 mod lost_slots;
 mod mailbox;
 mod pacing;
@@ -198,8 +199,13 @@ impl Subscribers {
 
 /// Whether keyspace notifications may match a channel or a pattern.
 fn may_get_key_events(topic: Topic, name: &[u8]) -> bool {
+    may_match_prefix(topic, name, KEY_EVENTS)
+}
+
+/// Whether a channel or a pattern may match a channel that starts with `prefix`.
+fn may_match_prefix(topic: Topic, name: &[u8], prefix: &[u8]) -> bool {
     let wildcard = name.iter().position(|byte| b"*?[\\".contains(byte)).filter(|_| topic == Topic::Pattern);
-    name.starts_with(KEY_EVENTS) || wildcard.is_some_and(|at| KEY_EVENTS.starts_with(&name[..at]))
+    name.starts_with(prefix) || wildcard.is_some_and(|at| prefix.starts_with(&name[..at]))
 }
 
 /// Whether a channel or pattern has the keyspace notification prefix.

@@ -29,12 +29,25 @@ pub struct Message {
     pub text: Bytes,
 }
 
+/// Channels on which keyspace notifications were dropped, because a log entry had too many.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Gap {
+    /// The channel of one event, such as `__keyevent@0__:set`.
+    Channel(Bytes),
+    /// Any channel with this prefix, such as `__keyspace@0__:`.
+    Prefix(Bytes),
+}
+
 /// Receives the changes and messages of the entries that a [`Machine`](crate::Machine) applies. The
 /// methods run on the thread that applies the entries, so they must not block.
 pub trait Observer: fmt::Debug + Send {
     /// Called before the `changes` of the committed entries up to `last` are written to the store.
     /// `messages` are in the order of the log.
     fn on_entries(&self, last: Index, changes: &WriteBatch, messages: Vec<Message>);
+
+    /// Called before [`Observer::on_entries`] if its messages lack keyspace notifications, with the
+    /// last entry that has dropped any.
+    fn on_gaps(&self, _last: Index, _gaps: Vec<Gap>) {}
 
     /// Whether any client of this server uses client-side caching.
     fn wants_touches(&self) -> bool {

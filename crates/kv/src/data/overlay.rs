@@ -96,7 +96,7 @@ pub(crate) struct Savepoint {
     pub(crate) indexes: CatalogMark,
     touches: usize,
     audits: usize,
-    outbox: usize,
+    outbox: outbox::Mark,
     is_importing: bool,
 }
 

@@ -3,7 +3,7 @@
 use std::sync::mpsc::Sender;
 
 use pontoon_connection::notify::Notifier;
-use pontoon_kv::{Index, Message, Observer, Touch, WriteBatch};
+use pontoon_kv::{Gap, Index, Message, Observer, Touch, WriteBatch};
 use pontoon_resp::cluster::SlotRange;
 
 /// A server's real notifier, and a channel that gets a copy of each message.
@@ -16,6 +16,10 @@ impl Observer for Tap {
             .iter()
             .for_each(|message| self.1.send(message.clone()).expect("the process has the receiver"));
         self.0.on_entries(last, changes, messages);
+    }
+
+    fn on_gaps(&self, last: Index, gaps: Vec<Gap>) {
+        self.0.on_gaps(last, gaps);
     }
 
     fn wants_touches(&self) -> bool {

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::{Audience, Database, EventFlags, Index, Message};
+use crate::{Audience, Database, EventFlags, Gap, Index, Message};
 
 /// Once a log entry has more messages than this, its later events are dropped. Subscribers couldn't
-/// keep up with them anyway.
+/// keep up with them anyway, so those that miss one are disconnected.
 const MESSAGES_MAX: usize = 100_000;
 /// Once the keys in an entry's notifications exceed this total, its later events are dropped.
 const KEY_BYTES_MAX: usize = 16 << 20;
@@ -17,6 +17,8 @@ const KEY_BYTES_MAX: usize = 16 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
     messages: Vec<Message>,
+    /// The distinct kinds of events that each entry has dropped.
+    dropped: Vec<Dropped>,
     /// The value of `notify-keyspace-events` for the running request.
     events: EventFlags,
     /// Total length of the keys in all notifications, including undone ones.
@@ -24,6 +26,21 @@ pub(crate) struct Outbox {
     entry: Index,
     messages_before_entry: usize,
     key_bytes_before_entry: usize,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Dropped {
+    entry: Index,
+    database: Database,
+    event: &'static str,
+    flags: EventFlags,
+}
+
+/// A point to which the outbox can be undone.
+#[derive(Debug)]
+pub(super) struct Mark {
+    messages: usize,
+    dropped: usize,
 }
 
 impl Outbox {
@@ -37,7 +54,7 @@ impl Outbox {
 
     /// Announces an event on the key's channel and on the event's channel, if it is selected.
     #[inline]
-    pub(crate) fn notify(&mut self, database: Database, key: &[u8], event: &str) {
+    pub(crate) fn notify(&mut self, database: Database, key: &[u8], event: &'static str) {
         if self.events != EventFlags::default() {
             self.add_event(database, key, event);
         }
@@ -54,32 +71,65 @@ impl Outbox {
         self.key_bytes_before_entry = self.key_bytes;
     }
 
-    pub(super) fn mark(&self) -> usize {
-        self.messages.len()
+    pub(super) fn mark(&self) -> Mark {
+        Mark { messages: self.messages.len(), dropped: self.dropped.len() }
     }
 
-    pub(super) fn undo(&mut self, mark: usize) {
-        self.messages.truncate(mark);
+    pub(super) fn undo(&mut self, mark: Mark) {
+        self.messages.truncate(mark.messages);
+        self.dropped.truncate(mark.dropped);
+    }
+
+    /// Returns the arguments of [`Observer::on_gaps`](crate::Observer), if any event was dropped.
+    pub(crate) fn gaps(&self) -> Option<(Index, Vec<Gap>)> {
+        let last = self.dropped.last()?.entry;
+        let mut gaps = Vec::new();
+        for &Dropped { database, event, flags, .. } in &self.dropped {
+            for (flag, gap) in [
+                ('K', Gap::Prefix(keyspace_prefix(database).into())),
+                ('E', Gap::Channel(keyevent_channel(database, event).into())),
+            ] {
+                if flags.has(flag) && !gaps.contains(&gap) {
+                    gaps.push(gap);
+                }
+            }
+        }
+        Some((last, gaps))
     }
 
     pub(super) fn finish(self) -> Vec<Message> {
         self.messages
     }
 
-    fn add_event(&mut self, database: Database, key: &[u8], event: &str) {
+    fn add_event(&mut self, database: Database, key: &[u8], event: &'static str) {
         let is_full = self.messages.len() - self.messages_before_entry > MESSAGES_MAX
             || self.key_bytes - self.key_bytes_before_entry > KEY_BYTES_MAX;
-        if is_full || !self.events.includes(event) {
+        if !self.events.includes(event) {
+            return;
+        }
+        if is_full {
+            let dropped = Dropped { entry: self.entry, database, event, flags: self.events };
+            if !self.dropped.contains(&dropped) {
+                self.dropped.push(dropped);
+            }
             return;
         }
         self.key_bytes += key.len();
         for (flag, channel, text) in [
-            ('K', [format!("__keyspace@{database}__:").as_bytes(), key].concat(), event.as_bytes()),
-            ('E', format!("__keyevent@{database}__:{event}").into_bytes(), key),
+            ('K', [keyspace_prefix(database).as_bytes(), key].concat(), event.as_bytes()),
+            ('E', keyevent_channel(database, event).into_bytes(), key),
         ] {
             if self.events.has(flag) {
                 self.send(Audience::Channel, channel.into(), text.to_vec().into());
             }
         }
     }
+}
+
+fn keyspace_prefix(database: Database) -> String {
+    format!("__keyspace@{database}__:")
+}
+
+fn keyevent_channel(database: Database, event: &str) -> String {
+    format!("__keyevent@{database}__:{event}")
 }
