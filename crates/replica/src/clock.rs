@@ -14,8 +14,11 @@
 //!   [`ClockMode::Holdover`] in the log, which keeps later leaders from jumping.
 //! - If the clock turns out to be behind at any other time, the leader corrects only the Unix time
 //!   that clients see ([`ClockState::offset_ms`]). Keys keep their remaining time to live.
-//! - A clock that is ahead runs at half speed. Only an operator can let the leader set the Unix
-//!   time back ([`ClockMode::Reset`]), because applications rely on `TIME` rising.
+//! - A clock that is ahead runs at half speed. Applications rely on `TIME` rising, so the leader
+//!   sets the Unix time back only to undo a [`jump`], or if an operator has allowed it
+//!   ([`ClockMode::Reset`]). Keys keep their remaining time to live then, too.
+
+mod jump;
 
 use std::collections::BTreeMap;
 
@@ -24,6 +27,7 @@ use pontoon_kv::{
     mutants::{Mutant, planted},
 };
 
+use self::jump::Jump;
 use crate::{Message, MessageKind};
 
 /// Clocks that differ by up to this many milliseconds count as equal.
@@ -50,6 +54,7 @@ pub(crate) struct ClusterClock {
     bounds: Option<Bounds>,
     /// The last correction in this leader's log, unless it was applied before the election.
     logged: Option<(Index, ClockState)>,
+    jump: Jump,
 }
 
 /// A member's Unix time, sampled at some point between two local uptimes.
@@ -133,6 +138,11 @@ impl ClusterClock {
         self.now_ms = clock_ms;
     }
 
+    /// Takes note of a correction that this member has applied.
+    pub(crate) fn on_corrected(&mut self, before: ClockState, after: ClockState) {
+        self.jump.on_corrected(before.unix_ms(self.now()), after.unix_ms(self.now()), self.uptime_ms());
+    }
+
     /// Advances a follower's clock, so that it's right if this member becomes the leader.
     pub(crate) fn follow(&mut self, elapsed_ms: u64) {
         self.now_ms += elapsed_ms;
@@ -142,6 +152,7 @@ impl ClusterClock {
     pub(crate) fn begin_term(&mut self, own: NodeId, voters: &[NodeId], state: ClockState) {
         self.bounds = self.bounds(own, voters);
         self.catch_up(state, u64::MAX);
+        self.jump.on_measured(0, self.uptime_ms());
     }
 
     /// Advances a leader's clock.
@@ -154,6 +165,7 @@ impl ClusterClock {
         // Being a millisecond ahead must not cost half of a long step, such as a suspend.
         self.now_ms += half_ms.max(elapsed_ms.saturating_sub(ahead_ms));
         self.catch_up(state, if planted(Mutant::ClockCatchesUp) { u64::MAX } else { TOLERANCE_MS });
+        self.jump.on_measured(self.ahead_ms(state), self.uptime_ms());
     }
 
     /// Jumps to the lower bound, if that's at most `jump_ms_max` ahead.
@@ -192,8 +204,13 @@ impl ClusterClock {
             None => state,
             Some(Bounds { lower_ms, upper_ms }) => {
                 let is_behind = lower_ms > shown_ms + TOLERANCE_MS;
-                let goes_back = state.mode == ClockMode::Reset && self.ahead_ms(state) > TOLERANCE_MS;
-                let unix_ms = if is_behind { Some(lower_ms) } else { goes_back.then_some(upper_ms) };
+                let unix_ms = match state.mode {
+                    _ if is_behind => Some(lower_ms),
+                    ClockMode::Reset => (self.ahead_ms(state) > TOLERANCE_MS).then_some(upper_ms),
+                    ClockMode::Synced | ClockMode::Holdover => {
+                        self.jump.undo(shown_ms, upper_ms, self.uptime_ms())
+                    }
+                };
                 let is_certain = upper_ms.saturating_sub(unix_ms.unwrap_or(shown_ms)) <= TOLERANCE_MS;
                 ClockState {
                     offset_ms: unix_ms

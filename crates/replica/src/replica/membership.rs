@@ -182,6 +182,10 @@ impl Replica {
         self.requests.gate.level = members.limits.level;
         self.requests.step_limits.configure(&members.limits, members.len());
         let before = std::mem::replace(&mut self.members, members);
+        // The first report after a start changes nothing.
+        if !before.is_empty() && before.clock != self.members.clock {
+            self.clock.on_corrected(before.clock, self.members.clock);
+        }
         // The servers of a split's child leave without the usual pause between two steps.
         let has_left = |(_, member): (_, &Member)| member.leaving && member.purpose.is_split();
         self.membership_changes.is_due |= self.members.iter().any(has_left);
