@@ -116,3 +116,11 @@ fn an_expired_key_is_never_listed() {
     group.pass(100);
     assert_eq!(group.run("KEYS *"), Reply::Array(Vec::new()));
 }
+
+#[test]
+fn even_a_long_scan_waits_for_the_log_to_decide_an_expiry() {
+    let mut group = Group::new();
+    group.run(r#"EVAL "for i = 1, 12000 do redis.call('SET', i, '') end redis.call('PEXPIRE', 7, 100)" 0"#);
+    let context = group.machine.read_context().at_us((group.clock + 100) * 1000);
+    assert!(read(group.machine.store(), &command("KEYS 7"), &context).unwrap().is_err());
+}

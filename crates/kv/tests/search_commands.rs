@@ -236,7 +236,7 @@ fn only_the_log_decides_that_a_document_has_expired() {
 }
 
 #[test]
-fn a_long_query_uses_the_applied_clock_instead_of_the_log() {
+fn even_a_long_query_waits_for_the_log_to_decide_an_expiry() {
     let mut group = shop();
     group.run(r#"EVAL "redis.call('HSETEX', 'a:1', 'PX', 100, 'FIELDS', 1, 't', string.rep('x', 1e6))" 0"#);
     let query = command(&format!(
@@ -245,7 +245,8 @@ fn a_long_query_uses_the_applied_clock_instead_of_the_log() {
     ));
     group.run("DEL b:1");
     let context = group.machine.read_context().at_us((group.clock + 100) * 1000);
-    assert_total(read(group.machine.store(), &query, &context).unwrap().unwrap(), 1);
+    assert_eq!(read(group.machine.store(), &query, &context).unwrap(), Err(Unanswered::Undecided));
+    assert_total(read(group.machine.store(), &query.at_applied_time(), &context).unwrap().unwrap(), 1);
 }
 
 #[test]

@@ -227,7 +227,7 @@ pub enum Input {
     /// The answers of background reads. The replica drops answers that come too late.
     ReadsDone(Vec<(Ticket, Answer)>),
     /// Background reads that involve a key too close to its expiry for the local clock to judge.
-    /// The replica proposes them instead, so that their log entry's timestamp decides.
+    /// The replica has them repeated after a new log entry, whose timestamp decides.
     ReadsUndecided(Vec<(Ticket, Command)>),
     /// The member records. Report them after the start, and after each change.
     Members(Arc<Members>),

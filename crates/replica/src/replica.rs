@@ -15,6 +15,7 @@ mod splitting;
 mod standbys;
 mod suspects;
 mod time;
+mod undecided_reads;
 mod withdrawals;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -34,7 +35,7 @@ use crate::{
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
     health::{LAG_ELECTIONS, Monitor},
-    io::{Answer, Input, Output, Ticket},
+    io::{Answer, Input, Output, Read, Ticket},
     leadership::{Leadership, SLOW_VOTE_FACTOR},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
     read_index::ReadIndex,
@@ -64,6 +65,8 @@ pub struct Replica {
 
     requests: Requests,
     read_index: ReadIndex,
+    /// The undecided reads whose barriers are pending in `requests`, under the same tickets.
+    undecided_reads: BTreeMap<Ticket, Read>,
     commit_notifier: CommitNotifier,
 
     writes: WriteQueue,
@@ -117,6 +120,7 @@ impl Replica {
             empty_entries: EmptyEntries::default(),
             disk_space: ClusterSpace::default(),
             read_index: ReadIndex::default(),
+            undecided_reads: BTreeMap::new(),
             writes,
             outvoted_until: None,
             is_check_overdue: false,
@@ -191,6 +195,7 @@ impl Replica {
     /// Returns the actions to perform now. Call this after each batch of steps.
     pub fn outputs(&mut self) -> Vec<Output> {
         self.advance_new_server();
+        self.repeat_undecided_reads();
         if !self.new_server.has_left() {
             self.take_part();
         }
@@ -199,7 +204,11 @@ impl Replica {
             self.report_own_state();
             self.outputs.push(Output::Send(std::mem::take(&mut self.messages)));
         }
-        self.answers.retain(|(ticket, _)| *ticket != Ticket::RESERVED);
+        self.answers.retain(|(ticket, _)| {
+            // A barrier that fails, for example at its deadline, ends its read.
+            self.undecided_reads.remove(ticket);
+            *ticket != Ticket::RESERVED
+        });
         if !self.answers.is_empty() {
             self.outputs.push(Output::Answer(std::mem::take(&mut self.answers)));
         }

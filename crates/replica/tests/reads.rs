@@ -120,7 +120,7 @@ fn a_deposed_leader_sends_no_withheld_heartbeats() {
 }
 
 #[test]
-fn a_time_dependent_read_is_executed_in_the_log() {
+fn a_time_dependent_read_is_repeated_after_a_new_entry() {
     let mut leader = Script::leader(1);
     leader.step(Input::ReadsBegun(vec![(Ticket(1), u64::MAX)]));
     let undecided = Input::ReadsUndecided(vec![(Ticket(1), command("GET k"))]);

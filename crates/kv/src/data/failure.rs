@@ -14,7 +14,7 @@ pub enum Failure {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// A read found a key or field that has expired by this server's clock but not yet by the log's
-    /// clock. The read must be retried through the log.
+    /// clock. The read must be repeated after a new log entry.
     #[error("a log entry must decide whether a key has expired")]
     Undecided,
     /// A key belongs to another shard or to a second slot. The whole request is undone, including

@@ -30,6 +30,8 @@ pub struct Command {
     spec: &'static Spec,
     database: Database,
     pub(crate) sender: Sender,
+    /// See [`Command::at_applied_time`]. This never reaches the log.
+    pub(crate) is_at_applied_time: bool,
     pub(crate) args: Args,
 }
 
@@ -75,7 +77,7 @@ impl Args {
 
 impl Command {
     pub(crate) fn from_parts(spec: &'static Spec, database: Database, args: Args) -> Command {
-        Command { spec, database, sender: Sender::Client, args }
+        Command { spec, database, sender: Sender::Client, is_at_applied_time: false, args }
     }
 
     pub(crate) fn sent_by(self, sender: Sender) -> Command {
@@ -90,6 +92,13 @@ impl Command {
             self.sender = Sender::Proxy;
         }
         self
+    }
+
+    /// Makes a read judge expiry by the time of the last applied entry, so that it's never
+    /// [undecided](crate::Unanswered::Undecided). That entry must be younger than the request, or
+    /// the read could return a key that had already expired.
+    pub fn at_applied_time(self) -> Command {
+        Command { is_at_applied_time: true, ..self }
     }
 
     /// The spec of the command, or of its subcommand if it has one.

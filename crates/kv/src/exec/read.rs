@@ -11,10 +11,6 @@ use crate::{
     store::layout::head_key,
 };
 
-/// A query whose documents may have just expired is repeated in the log, unless it has more steps
-/// than this. A longer one would hold up the writes.
-pub(super) const LOGGED_QUERY_STEPS_MAX: u64 = 8_192;
-
 /// Everything that a read depends on, except for the records. The context must be at least as new
 /// as the read index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +39,8 @@ pub struct ReadContext {
 /// The reason why a read has no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unanswered {
-    /// A key may have just expired. Only the clock of a log entry can decide that, so execute the
-    /// command in the log.
+    /// A key may have just expired. Only the clock of a log entry can decide that, so wait for
+    /// a new entry, and repeat the read [at its time](Command::at_applied_time).
     Undecided,
     /// Another shard owns this slot.
     Moved(Slot),
@@ -156,13 +152,13 @@ pub fn read(
     context: &ReadContext,
 ) -> Result<Result<Reply, Unanswered>, StoreError> {
     assert!(command.is_read(), "a write came in as a read");
+    let context = match command.is_at_applied_time {
+        true => &ReadContext { now: context.applied, now_us: 0, ..*context },
+        false => context,
+    };
     let mut budget = Budget::new(context.reply_bytes_max(), true);
     let reply = Call::on_view(command, context, &mut budget, reader).run()?;
-    let is_short = || {
-        budget.read_steps() <= LOGGED_QUERY_STEPS_MAX
-            && reply.bytes() <= context.limits.write_reply_bytes_max()
-    };
-    if budget.is_undecided || budget.has_pending_expiry && is_short() {
+    if budget.is_undecided {
         return Ok(Err(Unanswered::Undecided));
     }
     if let SlotUse::Unowned(slot) = budget.slots {

@@ -1,7 +1,5 @@
 //! What queries cost inside and outside of the log.
 
-use pontoon_kv::{Unanswered, read};
-
 use super::*;
 
 /// An index in which each user has ten documents.
@@ -80,17 +78,4 @@ fn a_selective_query_samples_little_of_a_common_word() {
             [10, 0].map(|page| steps_in_log(&mut group, &format!("{line} LIMIT 0 {page}")));
         assert!(ranked < counted + 400, "{query}: {ranked} steps, and {counted} without scores");
     }
-}
-
-#[test]
-fn a_query_that_needs_the_planner_stays_out_of_the_log() {
-    let mut group = library(500);
-    run(&mut group, "PEXPIRE d0 100");
-    let context = group.machine.read_context().at_us((group.clock + 100) * 1000);
-    let ask = |query: &str| {
-        let query = command(&format!("FT.SEARCH i '{query}' DIALECT 2"));
-        read(group.machine.store(), &query, &context).unwrap().err()
-    };
-    assert_eq!(ask("@user:{u0}"), Some(Unanswered::Undecided));
-    assert_eq!(ask(&format!("@n:[0 inf] -@user:{{{}}}", ["absent"; 200].join("|"))), None);
 }

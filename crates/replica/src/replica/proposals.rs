@@ -138,25 +138,6 @@ impl Replica {
         Ok(())
     }
 
-    /// Proposes reads in the log, so that the clock of their log entry decides which keys have
-    /// expired.
-    pub(super) fn on_reads_undecided(&mut self, reads: Vec<(Ticket, Command)>) {
-        for (ticket, command) in reads {
-            if let Some(deadline) = self.read_index.reads.take_executing(ticket)
-                && let Err(refusal) = self.requests.push_command(
-                    ticket,
-                    Sender::default(),
-                    None,
-                    Guard::None,
-                    command,
-                    deadline,
-                )
-            {
-                self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Refused(refusal))));
-            }
-        }
-    }
-
     /// Opens the server's session as soon as there is a leader, and keeps it alive while it's idle.
     pub(super) fn maintain_server_session(&mut self) {
         if self.requests.is_stopping() || self.leader().is_none() {

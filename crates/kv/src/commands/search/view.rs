@@ -1,8 +1,4 @@
 //! Presents a stored index and its documents to the `search` crate.
-//!
-//! Outside the log, a query runs at the time of the last applied entry. If something that it has
-//! seen may have expired since, [`crate::read()`] repeats a short request in the log. A long one
-//! keeps its reply, which is linearizable because no client can have observed that expiry yet.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -13,10 +9,9 @@ use pontoon_search::{
 };
 
 use crate::{
-    Call, ClusterTime, Failure, ReadAhead, VectorFormat, VisitSketch,
+    Call, Failure, ReadAhead, VectorFormat, VisitSketch,
     data::{
         collection::{Collection, Hash, Kind, Records},
-        index::DUE_LIST,
         read_ahead::Probe,
         record::Value,
     },
@@ -34,22 +29,9 @@ const PATH_ELEMENTS: u64 = 4;
 /// Number of postings that take as long to read as one row.
 const ROW_COST: u64 = 32;
 
-/// Why a query is running.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    Read,
-    /// The query is part of a log entry, so every replica must charge the same for it.
-    Write,
-    /// A second run finds out whether a read would also be short in the log, without the planner.
-    DryRun,
-}
-
 struct View<'c, 'a, 's> {
     call: &'c mut Call<'a, 's>,
     index: &'c StoredIndex,
-    purpose: Purpose,
-    /// This server's estimate of the cluster time, which may be ahead of the call's time.
-    estimated_now: ClusterTime,
     /// The cause of [`Error::Interrupted`].
     failure: Option<Failure>,
     ahead: ReadAhead,
@@ -59,29 +41,15 @@ struct View<'c, 'a, 's> {
 pub(super) fn run<T>(
     call: &mut Call,
     index: &StoredIndex,
-    query: impl Fn(&mut dyn Index, &Schema) -> Result<T, Error>,
+    query: impl FnOnce(&mut dyn Index, &Schema) -> Result<T, Error>,
 ) -> Result<T, Failure> {
-    let estimated_now = call.expired_until();
-    call.at_applied_time(|call| {
-        let undecided = call.expired_until().0 + 1..=estimated_now.0;
-        if !undecided.is_empty() && index.count(call, DUE_LIST, undecided)? > 0 {
-            call.note_pending_expiry();
-        }
-        let purpose = if call.is_in_log() { Purpose::Write } else { Purpose::Read };
-        let ahead = ReadAhead::new(call.unmetered());
-        let mut view = View { call, index, purpose, estimated_now, failure: None, ahead };
-        let result = query(&mut view, &index.definition.schema);
-        if view.failure.is_none() && view.call.may_repeat_in_log() {
-            view.purpose = Purpose::DryRun;
-            // Only its steps matter, which count toward the length of the request.
-            _ = query(&mut view, &index.definition.schema);
-            view.failure.take_if(|failure| matches!(failure, Failure::Command(_)));
-        }
-        match view.failure {
-            Some(failure) => Err(failure),
-            None => result.map_err(search_failure),
-        }
-    })
+    let ahead = ReadAhead::new(call.unmetered());
+    let mut view = View { call, index, failure: None, ahead };
+    let result = query(&mut view, &index.definition.schema);
+    match view.failure {
+        Some(failure) => Err(failure),
+        None => result.map_err(search_failure),
+    }
 }
 
 impl View<'_, '_, '_> {
@@ -90,9 +58,6 @@ impl View<'_, '_, '_> {
         &mut self,
         operation: impl FnOnce(&mut Call, &StoredIndex) -> Result<T, Failure>,
     ) -> Result<T, Error> {
-        if self.purpose == Purpose::DryRun && !self.call.may_repeat_in_log() {
-            return Err(Error::Interrupted);
-        }
         operation(self.call, self.index).map_err(|failure| {
             self.failure.get_or_insert(failure);
             Error::Interrupted
@@ -107,10 +72,6 @@ impl View<'_, '_, '_> {
         read: impl FnOnce(&mut Meter, &Collection) -> Result<T, Failure>,
     ) -> Result<T, Error> {
         let head = self.attempt(|call, _| call.peek(key))?.ok_or(Error::Corrupt)?;
-        // The due list doesn't cover fields outside the schema.
-        if head.has_expired_fields(self.estimated_now) {
-            self.call.note_pending_expiry();
-        }
         match &head.value {
             Value::Collection(document) if document.kind == kind => self
                 .attempt(|call, _| call.with_temporary_memory(|call| read(&mut Meter::new(call), document))),
@@ -131,10 +92,8 @@ impl pontoon_search::Meter for View<'_, '_, '_> {
 
 impl Index for View<'_, '_, '_> {
     fn strategy(&self) -> Strategy {
-        match self.purpose {
-            Purpose::Read => Strategy::Planned { row_cost: ROW_COST },
-            Purpose::Write | Purpose::DryRun => Strategy::Fixed,
-        }
+        // In the log, every replica must charge the same for a query.
+        if self.call.is_in_log() { Strategy::Fixed } else { Strategy::Planned { row_cost: ROW_COST } }
     }
 
     fn check_memory(&mut self, bytes: usize) -> Result<(), Error> {

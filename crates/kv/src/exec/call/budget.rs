@@ -51,8 +51,6 @@ pub(crate) struct Budget {
     pub(crate) is_throttled: bool,
     /// Steps since the command last reported its progress.
     unreported_steps: u64,
-    /// Steps before that report.
-    reported_steps: u64,
     /// Elements that the command has looked at, and that don't make a whole step yet.
     uncounted_elements: u64,
     /// Size of the records of which the command may have kept slices.
@@ -67,8 +65,6 @@ pub(crate) struct Budget {
     pub(crate) is_undecided: bool,
     /// Whether the command that ended last has failed, and was rolled back.
     pub(crate) is_undone: bool,
-    /// See [`Call::note_pending_expiry`].
-    pub(crate) has_pending_expiry: bool,
     pub(crate) slots: SlotUse,
     pub(crate) space: SpaceUse,
     pub(crate) lookups: Lookups,
@@ -98,7 +94,6 @@ impl Budget {
             step_limit: None,
             is_throttled: false,
             unreported_steps: 0,
-            reported_steps: 0,
             uncounted_elements: 0,
             shared_bytes: 0,
             converted_bytes: 0,
@@ -106,17 +101,11 @@ impl Budget {
             seeds: 0,
             is_undecided: false,
             is_undone: false,
-            has_pending_expiry: false,
             slots: SlotUse::None,
             space: SpaceUse::default(),
             lookups: Lookups::default(),
             refused_by: None,
         }
-    }
-
-    /// The steps that a read has taken so far.
-    pub(crate) fn read_steps(&self) -> u64 {
-        self.reported_steps + self.unreported_steps
     }
 
     /// Whether the command may keep slices of a record of this size, instead of copies.
@@ -176,7 +165,7 @@ impl Call<'_, '_> {
         // Only earlier steps cause a report, so that a read isn't given up right after its script
         // has finished.
         if self.budget.unreported_steps >= STEPS_PER_REPORT {
-            self.budget.reported_steps += mem::take(&mut self.budget.unreported_steps);
+            self.budget.unreported_steps = 0;
             self.reader().on_progress()?;
         }
         self.budget.unreported_steps += steps;

@@ -1,5 +1,7 @@
 //! Expiry checks for keys and fields, and their effect on revisions.
 
+use std::ops::RangeInclusive;
+
 use super::{Call, State};
 use crate::{
     ClusterTime, Database, Failure,
@@ -64,10 +66,14 @@ impl Call<'_, '_> {
         }
     }
 
-    /// Notes that a query has used data that may have just expired. Unlike [`Failure::Undecided`],
-    /// this sends the request through the log only if the whole request turns out to be short.
-    pub(crate) fn note_pending_expiry(&mut self) {
-        self.budget.has_pending_expiry = true;
+    /// The expiry times, in milliseconds, that have passed by this server's clock but not the log's.
+    pub(super) fn undecided_times(&self) -> Option<RangeInclusive<u64>> {
+        match &self.state {
+            State::Log(_) => None,
+            State::View(_, context) | State::Record(_, context) => {
+                (context.applied < context.now).then(|| context.applied.0 + 1..=context.now.0)
+            }
+        }
     }
 
     /// Whether an expiry time has passed. Fails if it has by this server's clock but not the log's.

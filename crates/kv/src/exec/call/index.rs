@@ -22,7 +22,7 @@ use bytes::Bytes;
 use pontoon_search::{Error, ListEntry, Row, Statistics, list};
 
 use super::{
-    Call, State,
+    Call,
     scans::{RECORD_STEPS, SCAN_STEPS},
 };
 use crate::{
@@ -38,7 +38,6 @@ use crate::{
     },
     exec::{
         command::Args,
-        read::LOGGED_QUERY_STEPS_MAX,
         spec::{INTERNAL, Spec, class},
     },
     read_vector,
@@ -204,26 +203,6 @@ impl Call<'_, '_> {
         self.spend(postings.len() as u64)?;
         let ids: Vec<ValueId> = postings.iter().map(|posting| ValueId(posting.value)).collect();
         Ok(self.reader().sketches(&ids, format, visit)?)
-    }
-
-    /// Runs `work` at the time of the last applied entry, so that no expiry is
-    /// [undecided](Failure::Undecided). Repeating a query in the log would delay all writes.
-    pub(crate) fn at_applied_time<T>(
-        &mut self,
-        work: impl FnOnce(&mut Call) -> Result<T, Failure>,
-    ) -> Result<T, Failure> {
-        let State::View(view, context) = self.state else { return work(self) };
-        let mut context = *context;
-        context.now = context.applied;
-        work(&mut Call::on_view(self.command, &context, self.budget, view))
-    }
-
-    /// Whether a [pending expiry](Call::note_pending_expiry) would send this read through the log
-    /// if it ended now.
-    pub(crate) fn may_repeat_in_log(&self) -> bool {
-        !self.is_in_log()
-            && self.budget.has_pending_expiry
-            && self.budget.read_steps() <= LOGGED_QUERY_STEPS_MAX
     }
 
     /// Runs `work`, and releases the memory that it has [held](Call::hold).

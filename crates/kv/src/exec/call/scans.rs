@@ -19,9 +19,6 @@ pub(super) const RECORD_STEPS: u64 = 2;
 pub(super) const SCAN_STEPS: u64 = 1 << 12;
 /// Base cost of a scan that resumes the previous one, and so skips no tombstone twice.
 const CONTINUED_SCAN_STEPS: u64 = 8;
-/// A scan that finds a key which may have just expired is repeated in the log, unless it has more
-/// steps than this. A longer one would hold up the writes.
-const LOGGED_SCAN_STEPS_MAX: u64 = SCAN_STEPS + 10_000 * RECORD_STEPS;
 
 impl Call<'_, '_> {
     /// Number of keys in the command's database, including expired ones that still have records.
@@ -36,8 +33,7 @@ impl Call<'_, '_> {
         Ok(keyspaces_at(|database| self.counts(database), self.now())?)
     }
 
-    /// Visits the keys of a database in scan order until `visit` returns false. Only a scan of more
-    /// than [`LOGGED_SCAN_STEPS_MAX`] steps includes keys that may have just expired.
+    /// Visits the keys of a database in scan order until `visit` returns false.
     pub(crate) fn scan(
         &mut self,
         database: Database,
@@ -74,15 +70,17 @@ impl Call<'_, '_> {
                     return false;
                 }
                 let (head, tail) = Head::of_scan(&store_key, record);
-                let exists = self.exists(database, &head);
-                is_undecided |= exists.is_err();
-                let key = exists.unwrap_or(true).then(|| (user_key(&store_key, &tail), head));
+                let Ok(exists) = self.exists(database, &head) else {
+                    is_undecided = true;
+                    return false;
+                };
+                let key = exists.then(|| (user_key(&store_key, &tail), head));
                 let position = position_of(&store_key);
                 stopped = (!visit(position, key)).then_some((database, position));
                 stopped.is_none()
             },
         )?;
-        if is_undecided && steps <= LOGGED_SCAN_STEPS_MAX {
+        if is_undecided {
             return Err(Failure::Undecided);
         }
         self.budget.scanned = stopped;

@@ -58,8 +58,8 @@ pub(crate) struct Executed {
     pub(crate) left: ReadBatch,
     /// Reads for this thread, once there's room for more replies.
     pub(crate) rest: ReadBatch,
-    /// Reads of keys that expire at about this time. The replica repeats these reads as log
-    /// entries, which have an exact time.
+    /// Reads of keys that expire at about this time. The replica has them repeated after a new
+    /// log entry, which has an exact time.
     pub(crate) undecided: ReadBatch,
     /// Corrupt values that the reads have found.
     corruption: Vec<Corruption>,

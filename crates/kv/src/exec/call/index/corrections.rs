@@ -36,6 +36,11 @@ impl StoredIndex {
         if call.is_in_log() {
             call.log().usage.features.queries = true;
         }
+        if let Some(times) = call.undecided_times()
+            && self.count(call, DUE_LIST, times)? > 0
+        {
+            return Err(Failure::Undecided);
+        }
         let mut collector = Collector { index: self, corrections: Corrections::default(), analyzed_bytes: 0 };
         collector.add_due(call)?;
         if self.state.is_backfilling() && last_field.unwrap_or(0) as u64 >= self.state.complete_fields {
@@ -117,6 +122,8 @@ impl Collector<'_> {
         let id = old.filter(|old| old.status == Status::Indexed).map(|old| old.id);
         self.corrections.hidden.extend(id);
         let Some(head) = self.index.document(call, store_key, key)? else { return Ok(()) };
+        // This fails if the key may have just expired. The due list lacks unvisited documents.
+        call.exists(self.index.definition.database, &head)?;
         if old.is_some_and(|old| old.has_exceeded_budget()) && document_bytes(&head) >= LARGE_BYTES {
             return Ok(());
         }
