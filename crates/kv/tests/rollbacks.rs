@@ -205,6 +205,10 @@ fn exceeding_a_fixed_limit_undoes_the_whole_request() {
             let group = (0..8).fold(Group::new(), |group, number| prepare(group, &[&create(number)]));
             check(group, &create(8), "512 KiB of definitions");
         },
+        IndexedContent => {
+            let write = format!("HSET k t {}", long((1 << 20) + 1));
+            check(after(&["FT.CREATE i SCHEMA t TEXT"]), &write, "would exceed a limit of index 'i'");
+        },
         SearchRequest => for (line, error) in oversized_searches() {
             let document = format!("HSET k t '{}'", "x ".repeat(1_025));
             check(after(&["FT.CREATE i SCHEMA t TEXT", &document]), &line, error);

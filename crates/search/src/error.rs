@@ -18,6 +18,9 @@ pub enum Error {
     /// A document can't be indexed for this reason. The write that stores it still succeeds.
     #[error("{0}")]
     Unindexable(String),
+    /// A valid document exceeds a limit of the index that Redis doesn't have.
+    #[error("{0}")]
+    TooLarge(String),
     /// A stored row can't be decoded.
     #[error("an index record is corrupt")]
     Corrupt,

@@ -17,6 +17,9 @@ pub trait Index: Meter {
     /// Returns how the query should find its documents.
     fn strategy(&self) -> Strategy;
 
+    /// Whether `SCORER` selects the formula. At older feature levels, every name means `BM25STD`.
+    fn has_scorers(&self) -> bool;
+
     /// Fails unless the query may hold this many bytes in total, including its reply so far.
     fn check_memory(&mut self, bytes: usize) -> Result<()>;
 

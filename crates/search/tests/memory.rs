@@ -155,6 +155,10 @@ impl Index for MemoryIndex {
         self.strategy
     }
 
+    fn has_scorers(&self) -> bool {
+        true
+    }
+
     fn check_memory(&mut self, bytes: usize) -> Result<()> {
         self.usage.peak_bytes = self.usage.peak_bytes.max(bytes);
         if bytes > BYTES_MAX { Err(Error::Interrupted) } else { Ok(()) }

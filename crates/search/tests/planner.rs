@@ -137,7 +137,9 @@ fn plans_return_the_same_rows_as_a_full_scan() {
             assert_eq!(count, format!("{}:", found.len()), "{text}");
 
             let (offset, count) = (rng.index(3), *rng.pick(&[1, 10, 1000]));
-            index.run_every_plan(search, &format!("`{text}` WITHSCORES LIMIT {offset} {count} {options}"));
+            let scorer = rng.pick(&["BM25STD", "BM25STD", "BM25STD.NORM", "TFIDF", "DISMAX"]);
+            let page = format!("SCORER {scorer} LIMIT {offset} {count}");
+            index.run_every_plan(search, &format!("`{text}` WITHSCORES {page} {options}"));
             let steps = rng.pick(&[
                 "ADDSCORES",
                 "GROUPBY 1 @g REDUCE COUNT 0",

@@ -32,6 +32,39 @@ fn options_select_order_and_shape_the_results() {
     }
 }
 
+/// The first scores are those that redis-py's tests expect of Redis 8 for the same word counts.
+#[test]
+fn each_scorer_follows_its_definition() {
+    let mut index = MemoryIndex::new("t TEXT NOSTEM");
+    index.insert(1, "t `quick brown fox jumps over lazy dog`");
+    index.insert(2, "t `quick b c d e f g h i quick k l m dog`");
+    for (request, reply) in [
+        ("quick SCORER TFIDF", "2: 1 1.000 2 1.000"),
+        ("quick SCORER tfidf.docnorm", "2: 1 0.143 2 0.143"),
+        ("quick SCORER BM25", "2: 2 0.225 1 0.127"),
+        ("quick SCORER DISMAX", "2: 2 2.000 1 1.000"),
+        ("quick SCORER BM25STD", "2: 2 0.229 1 0.211"),
+        ("quick SCORER BM25STD.NORM", "2: 2 1.000 1 0.921"),
+        ("quick SCORER BM25STD.NORM LIMIT 1 1", "2: 1 0.921"),
+        ("quick SCORER BM25STD.TANH", "2: 2 0.057 1 0.053"),
+        ("quick SCORER BM25STD.TANH BM25STD_TANH_FACTOR 1", "2: 2 0.225 1 0.208"),
+        ("* SCORER DOCSCORE", "2: 1 1.000 2 1.000"),
+        ("`quick dog` SCORER DISMAX", "2: 2 3.000 1 2.000"),
+        ("quick|dog SCORER DISMAX", "2: 2 2.000 1 1.000"),
+        // The words are 4 and 6 positions apart.
+        ("`quick dog` SCORER TFIDF", "2: 2 0.375 1 0.333"),
+    ] {
+        assert_eq!(
+            index.run_every_plan(search, &format!("{request} WITHSCORES NOCONTENT")),
+            reply,
+            "{request}"
+        );
+    }
+    assert_eq!(index.search("quick SCORER HAMMING"), "ERR SCORER HAMMING is not supported by Pontoon");
+    let best = "quick ADDSCORES SCORER BM25STD.NORM GROUPBY 0 REDUCE MAX 1 @__score AS best";
+    assert_eq!(index.aggregate(best), "1: {best 1}");
+}
+
 #[test]
 fn stored_numbers_and_long_sort_values_stay_exact() {
     let mut index = MemoryIndex::new("n NUMERIC g TAG");

@@ -106,10 +106,13 @@ pub(crate) struct DocumentRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
     Indexed,
-    /// The document doesn't fit the schema or the limits of a row, or its value is corrupt.
-    Invalid,
+    /// The document exceeds the limits of a row. Before feature level 4, this status also stands
+    /// for [`Status::Invalid`].
+    TooLarge,
     /// Indexing in the background has exceeded the limits of a write, or is still pending.
     OverBudget,
+    /// The document doesn't fit the schema, or its value is corrupt.
+    Invalid,
 }
 
 /// The record of a document id.
@@ -336,7 +339,8 @@ impl Encoding for DocumentRecord {
 
     fn read(from: &mut Decoder) -> Result<DocumentRecord, DecodeError> {
         let tag = from.byte()?;
-        let status = [Status::Indexed, Status::Invalid, Status::OverBudget].get(usize::from(tag));
+        let status =
+            [Status::Indexed, Status::TooLarge, Status::OverBudget, Status::Invalid].get(usize::from(tag));
         Ok(DocumentRecord {
             status: *status.ok_or(DecodeError::Tag { what: Self::NAME, tag })?,
             id: from.varint()?,

@@ -79,6 +79,8 @@ pub enum FixedLimit {
     IndexNameBytes,
     /// The number and total size of a shard's index definitions.
     Indexes,
+    /// The text, terms and vectors that an index can hold of one document.
+    IndexedContent,
     /// The size and complexity of a schema or a query.
     SearchRequest,
     /// The data that a query examines ahead of an index's background work.

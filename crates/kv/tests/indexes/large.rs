@@ -1,5 +1,7 @@
 //! Valid documents that are too large to index.
 
+use pontoon_kv::FeatureLevel;
+
 use super::*;
 
 const TERMS_MAX: usize = 65_536;
@@ -20,13 +22,53 @@ fn assert_succeeds(group: &mut Group, line: &str, documents: u64, failures: u64)
 }
 
 #[test]
-fn no_document_is_refused_for_its_number_of_terms() {
+fn a_write_that_takes_a_document_past_a_limit_is_refused() {
     let mut group = Group::new();
     run(&mut group, CREATE);
+    fill(&mut group, 1);
+    run(&mut group, "HSET d1 v 'too long'");
+    run(&mut group, &format!("HSET d2 t short unindexed {}", "x".repeat(1 << 20)));
+    run(&mut group, &format!("HSET outside t {}", table()));
+    for line in [
+        format!("HSET d0 t {}", table()),
+        format!("HSET d1 v ab t {}", table()),
+        format!("HSET d2 unindexed shorter t {}", table()),
+        format!("HSET d3 t {}", table()),
+        "RENAME outside d3".into(),
+        "COPY outside d3".into(),
+    ] {
+        assert_error(run(&mut group, &line), "would exceed a limit of index 'i': More than 65536");
+    }
+    settle(&mut group);
+    assert_eq!((summary(&group).documents, summary(&group).failures), (2, 1));
+}
+
+#[test]
+fn a_path_to_several_vectors_is_refused_unless_it_is_older() {
+    let field = |name| format!("$.chunks[*].v AS {name} VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2");
+    let chunks = |key, count| {
+        format!(r#"JSON.SET {key} $ '{{"chunks":[{}]}}'"#, vec![r#"{"v":[1,2]}"#; count].join(","))
+    };
+    let mut group = Group::at_level(FeatureLevel::THIRD);
+    assert_succeeds(&mut group, &format!("FT.CREATE i ON JSON SCHEMA {}", field("v")), 0, 0);
+    assert_succeeds(&mut group, &chunks("old", 2), 0, 1);
+    assert_eq!(group.upgrade(), Outcome::Done);
+    assert_succeeds(&mut group, &chunks("old", 9), 0, 1);
+    assert_succeeds(&mut group, &chunks("new", 1), 1, 1);
+    assert_error(run(&mut group, &chunks("new", 2)), "would exceed a limit");
+    for start in ["FT.CREATE j ON JSON SCHEMA", "FT.ALTER i SCHEMA ADD"] {
+        assert_error(run(&mut group, &format!("{start} {}", field("w"))), "may select several");
+    }
+    assert_succeeds(&mut group, "FT.ALTER i SCHEMA ADD $.t AS t TAG", 1, 1);
+}
+
+#[test]
+fn a_document_that_already_exceeds_a_limit_stays_writable() {
+    let mut group = Group::new();
     fill(&mut group, 2);
-    // This is how redis-om saves a hash.
-    let save = Command::batch([command("UNLINK d0"), command(&format!("HSET d0 t {}", table()))]);
-    assert_eq!(elements(apply(&mut group, [save])), [1, 1].map(Reply::Integer));
+    run(&mut group, &format!("HSET d0 t {}", table()));
+    run(&mut group, CREATE);
+    settle(&mut group);
     for (line, documents, failures) in
         [("HINCRBY d0 views 1", 1, 1), ("RENAME d0 d1", 0, 1), ("SWAPDB 0 1", 0, 0), ("SWAPDB 0 1", 0, 1)]
     {

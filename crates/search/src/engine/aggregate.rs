@@ -42,7 +42,7 @@ pub fn aggregate(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) ->
     let mut scores = None;
     if options.add_scores {
         let column = builder.columns.add(context, b"__score", Source::Computed)?;
-        scores = Some((column, Scorer::new(context, &query.filter, None)?));
+        scores = Some((column, Scorer::new(context, &request, &query.filter, None)?));
     }
     for clause in options.clauses {
         builder.add(context, clause)?;
@@ -54,8 +54,11 @@ pub fn aggregate(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) ->
 
     let input = builder.earlier.first().unwrap_or(&builder.columns);
     let mut selection = Selection::open(context, &query, None, input.sources.iter())?;
-    if let (Some((_, Some(scorer))), None) = (&mut scores, &query.knn) {
-        scorer.use_postings(context)?;
+    if let Some((_, Some(scorer))) = &mut scores {
+        scorer.calibrate(context, &mut selection)?;
+        if query.knn.is_none() {
+            scorer.use_postings(context)?;
+        }
     }
     let counts = match (&builder.steps[..], &input.sources[..]) {
         ([Step::Group(groups), ..], [column]) if groups.only_counts() => {
@@ -71,7 +74,10 @@ pub fn aggregate(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) ->
         }
         let mut record = input.read(context, id, request.options.dialect)?;
         if let Some((column, scorer)) = &mut scores {
-            let score = scorer.as_mut().map_or(Ok(0.0), |scorer| scorer.score_next(context, id, None))?;
+            let score = match scorer {
+                Some(scorer) => scorer.score_next(context, id, None).map(|score| scorer.rescale(score))?,
+                None => 0.0,
+            };
             record[*column] = Some(Value::Computed(score));
         }
         pipeline.push(context, record, counts.get(&id).copied().unwrap_or(1))?;

@@ -84,6 +84,12 @@ pub(super) fn document_matches(context: &mut Context, node: &Node, id: u64) -> R
     node.matches(&row, &mut Document { context, id })
 }
 
+/// Like [`document_matches`], but returns the positions of the matching words.
+pub(super) fn document_positions(context: &mut Context, node: &Node, id: u64) -> Result<Option<Vec<u32>>> {
+    let row = context.row(id)?;
+    node.positions(&row, &mut Document { context, id })
+}
+
 struct Document<'c, 'a> {
     context: &'c mut Context<'a>,
     id: u64,

@@ -9,8 +9,8 @@ use super::{
     context::Context,
     cursor::{END, ListCursor},
     distance::document_matches,
-    frequency::SampleSize,
-    score::{half_frequency, idf, term_score},
+    formula::{self, bm25, half_frequency},
+    frequency::{SampleSize, document_frequency},
 };
 use crate::{Error, FieldKind, Meter, Node, Result, Statistics, list, posting::split_word_value};
 
@@ -139,11 +139,11 @@ impl<'q> Ranker<'q> {
         match (formula.node, self.hits_of(formula)) {
             (Node::Term(_), hits @ [(first, _), ..]) => {
                 let frequency = hits.iter().map(|(_, frequency)| frequency).sum();
-                score = term_score(self.lists[*first].idf, frequency, half);
+                score = bm25(self.lists[*first].idf, frequency, half);
             }
             (Node::Pattern(_), hits) => {
                 for (position, frequency) in hits {
-                    score += term_score(self.lists[*position].idf, *frequency, half);
+                    score += bm25(self.lists[*position].idf, *frequency, half);
                 }
             }
             (Node::Weighted(weight, _), _) => {
@@ -203,7 +203,8 @@ impl<'q> Formula<'q> {
             let cursors =
                 term.iter().map(|name| ListCursor::open(context, name)).collect::<Result<Vec<_>>>()?;
             let lengths = Vec::from_iter(cursors.iter().map(|cursor| cursor.len));
-            let idf = idf(context, statistics, sample_size, term, &lengths)?;
+            let containing = document_frequency(context, sample_size, term, &lengths)?;
+            let idf = formula::Formula::Bm25.idf(statistics, containing);
             for (name, cursor) in term.iter().zip(cursors) {
                 let weight = match context.schema.fields[list::field(name)].kind {
                     FieldKind::Text { weight, .. } => Some(weight),

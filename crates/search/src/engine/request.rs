@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::context::Context;
+use super::{context::Context, formula::Formula};
 use crate::{Arguments, Error, Language, Meter, Query, QueryOptions, Result, printable};
 
 /// Number of results of a search or a sort without `LIMIT`.
@@ -11,22 +11,15 @@ const DEFAULT_LIMIT: u64 = 10;
 /// Memory for the parsed form of an argument.
 const ARGUMENT_BYTES: usize = 64;
 
-/// The accepted names of scorers, all of which stand for BM25.
-const SCORERS: [&str; 9] = [
-    "BM25STD",
-    "BM25STD.NORM",
-    "BM25STD.TANH",
-    "BM25",
-    "TFIDF",
-    "TFIDF.DOCNORM",
-    "DISMAX",
-    "DOCSCORE",
-    "HAMMING",
-];
+/// The default and the maximum of `BM25STD_TANH_FACTOR`.
+const TANH_FACTOR: u64 = 4;
+const TANH_FACTOR_MAX: u64 = 10_000;
 
 pub(super) struct Request<'a> {
     text: &'a [u8],
     pub(super) options: QueryOptions<'a>,
+    pub(super) formula: Formula,
+    pub(super) tanh_factor: u64,
 }
 
 impl<'a> Request<'a> {
@@ -40,12 +33,19 @@ impl<'a> Request<'a> {
         context.hold(all.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum())?;
         all.iter().try_for_each(|argument| context.spend_on_floats(argument))?;
         let mut arguments = Arguments::new(all);
-        let mut request = Request { text: arguments.value("the query")?, options: QueryOptions::default() };
+        let mut request = Request {
+            text: arguments.value("the query")?,
+            options: QueryOptions::default(),
+            formula: Formula::default(),
+            tanh_factor: TANH_FACTOR,
+        };
         while let Some(keyword) = arguments.keyword() {
             let position = all.len() - arguments.rest().len() - 1;
             // Some options look up a field.
             context.spend(4 + context.schema.fields.len() as u64 / 4)?;
-            if !parse_option(&keyword, &mut arguments)? && !request.parse_option(&keyword, &mut arguments)? {
+            if !parse_option(&keyword, &mut arguments)?
+                && !request.parse_option(context, &keyword, &mut arguments)?
+            {
                 let name = printable(&all[position]);
                 return Err(Error::invalid(format!(
                     "Unknown argument `{name}` at position {position} for <main>"
@@ -59,7 +59,12 @@ impl<'a> Request<'a> {
         Query::parse(self.text, context.schema, &self.options, context)
     }
 
-    fn parse_option(&mut self, keyword: &str, arguments: &mut Arguments<'a>) -> Result<bool> {
+    fn parse_option(
+        &mut self,
+        context: &Context,
+        keyword: &str,
+        arguments: &mut Arguments<'a>,
+    ) -> Result<bool> {
         let options = &mut self.options;
         match keyword {
             "VERBATIM" => options.verbatim = true,
@@ -75,12 +80,11 @@ impl<'a> Request<'a> {
                 Ok(dialect @ 1..=4) => options.dialect = dialect as u8,
                 _ => return Err(Error::invalid("DIALECT requires a non negative integer >=1 and <= 4")),
             },
-            "SCORER" => {
-                let name = printable(arguments.value(keyword)?);
-                if !SCORERS.iter().any(|scorer| scorer.eq_ignore_ascii_case(&name)) {
-                    return Err(Error::invalid(format!("No such scorer {name}")));
-                }
-            }
+            "SCORER" => self.formula = Formula::parse(context, arguments.value(keyword)?)?,
+            "BM25STD_TANH_FACTOR" if context.index.has_scorers() => match arguments.unsigned(keyword)? {
+                factor @ 1..=TANH_FACTOR_MAX => self.tanh_factor = factor,
+                _ => return Err(Error::invalid("BM25STD_TANH_FACTOR must be between 1 and 10000 inclusive")),
+            },
             // These options permit partial results or totals, but ours are always complete.
             "TIMEOUT" => _ = arguments.unsigned(keyword)?,
             "WITHCOUNT" | "WITHOUTCOUNT" => {}

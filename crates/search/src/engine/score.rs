@@ -1,27 +1,28 @@
-//! Relevance scores, by Okapi BM25. This module defines them on rows, and [`Ranker`] computes the
-//! same bits from postings.
+//! Relevance scores. This module applies a [`Formula`] to rows, and for Okapi BM25, [`Ranker`]
+//! computes the same bits from postings.
 
 use std::collections::BTreeMap;
 
 use super::{
     context::Context,
     distance::document_matches,
+    formula::{Formula, word_frequencies},
     frequency::{SampleSize, document_frequency},
     ranking::Ranker,
-    selection::Keys,
+    request::Request,
+    selection::{Keys, Selection},
+    slop,
 };
-use crate::{Meter, Node, Result, Statistics, list, row::Entry};
-
-/// How slowly repeated occurrences of a term lose their effect.
-const K1: f64 = 1.2;
-/// How much a long document is penalized.
-const B: f64 = 0.75;
+use crate::{Meter, Needs, Node, Result, Statistics, list, row::Entry};
 
 pub(super) struct Scorer<'q> {
     query: &'q Node,
+    formula: Formula,
+    /// What [`Scorer::rescale`] divides by.
+    divisor: f64,
     statistics: Statistics,
     sample_size: SampleSize<'q>,
-    /// The [`idf`] of each term so far, by its lists.
+    /// The inverse document frequency of each term so far, by its lists.
     idfs: BTreeMap<Vec<Vec<u8>>, f64>,
     pub(super) ranker: Option<Ranker<'q>>,
 }
@@ -29,12 +30,20 @@ pub(super) struct Scorer<'q> {
 impl<'q> Scorer<'q> {
     /// Returns `None` for a query that only filters. All of its documents score 0, so their rows
     /// needn't be read.
-    pub(super) fn new(context: &mut Context, query: &'q Node, keys: Option<&Keys>) -> Result<Option<Self>> {
-        if !is_ranked(query) {
+    pub(super) fn new(
+        context: &mut Context,
+        request: &Request,
+        query: &'q Node,
+        keys: Option<&Keys>,
+    ) -> Result<Option<Self>> {
+        let formula = request.formula;
+        if !is_ranked(query) && formula != Formula::DocScore {
             return Ok(None);
         }
         Ok(Some(Scorer {
             query,
+            formula,
+            divisor: if formula == Formula::Bm25Tanh { request.tanh_factor as f64 } else { 1.0 },
             statistics: context.index.statistics()?,
             sample_size: SampleSize::new(query, keys),
             idfs: BTreeMap::new(),
@@ -44,8 +53,38 @@ impl<'q> Scorer<'q> {
 
     /// Lets [`Scorer::score_next`] avoid rows, if the query's finished plan allows that.
     pub(super) fn use_postings(&mut self, context: &mut Context) -> Result<()> {
-        self.ranker = Ranker::open(context, self.query, self.statistics, &mut self.sample_size)?;
+        if self.formula.is_bm25() {
+            self.ranker = Ranker::open(context, self.query, self.statistics, &mut self.sample_size)?;
+        }
         Ok(())
+    }
+
+    /// Prepares [`Scorer::rescale`]. If that needs the highest score, this consumes a selection that
+    /// hasn't started, and replaces it with a list of the same documents.
+    pub(super) fn calibrate(&mut self, context: &mut Context, selection: &mut Selection) -> Result<()> {
+        if self.formula != Formula::Bm25Norm {
+            return Ok(());
+        }
+        let mut ids = Vec::new();
+        let mut highest = 0.0;
+        while let Some(id) = selection.next(context)? {
+            context.index.read_ahead(&mut selection.upcoming(id), &Needs::Row);
+            context.hold(2 * size_of::<u64>())?;
+            ids.push(id);
+            highest = self.score(context, id)?.max(highest);
+        }
+        self.divisor = highest;
+        *selection = Selection::Listed(ids.into_iter());
+        Ok(())
+    }
+
+    /// Turns a score by which documents are ranked into the one that the client sees.
+    pub(super) fn rescale(&self, score: f64) -> f64 {
+        match self.formula {
+            Formula::Bm25Norm => defined(score / self.divisor),
+            Formula::Bm25Tanh => libm::tanh(score / self.divisor),
+            _ => score,
+        }
     }
 
     /// Like [`Scorer::score`], for ascending ids. If the score is at most `floor`, the result may
@@ -60,13 +99,29 @@ impl<'q> Scorer<'q> {
     }
 
     pub(super) fn score(&mut self, context: &mut Context, id: u64) -> Result<f64> {
-        let length = context.row(id)?.length();
-        Ok(defined(context.schema.score * self.score_node(context, self.query, id, length)?))
+        if self.formula == Formula::DocScore {
+            return Ok(context.schema.score);
+        }
+        let row = context.row(id)?;
+        let sum = self.score_node(context, self.query, id, row.length())?;
+        let norm: f64 = match self.formula {
+            Formula::DisMax => return Ok(defined(sum)),
+            Formula::TfIdf => word_frequencies(context, &row)?.into_iter().fold(0.0, f64::max),
+            Formula::TfIdfDocNorm => word_frequencies(context, &row)?.into_iter().sum(),
+            Formula::LegacyBm25 => 1.0,
+            _ => return Ok(defined(context.schema.score * sum)),
+        };
+        if norm == 0.0 {
+            return Ok(0.0);
+        }
+        Ok(defined(context.schema.score * sum / norm / slop::penalty(context, self.query, id)?))
     }
 
     fn score_node(&mut self, context: &mut Context, node: &Node, id: u64, length: u32) -> Result<f64> {
         context.spend(2)?;
         let row = context.row(id)?;
+        let takes_highest = self.formula == Formula::DisMax && matches!(node, Node::Or(_) | Node::Pattern(_));
+        let combine = |score: f64, part: f64| if takes_highest { score.max(part) } else { score + part };
         let mut score = 0.0;
         match node {
             Node::Not(_) => {}
@@ -77,7 +132,8 @@ impl<'q> Scorer<'q> {
             }
             Node::Pattern(_) => {
                 for entry in node.entries(&row, context)? {
-                    score += self.score_term(context, &[entry.list().into()], &[entry], length)?;
+                    score =
+                        combine(score, self.score_term(context, &[entry.list().into()], &[entry], length)?);
                 }
             }
             _ => {
@@ -85,7 +141,7 @@ impl<'q> Scorer<'q> {
                 for child in node.children() {
                     // A leaf that doesn't match scores 0 anyway.
                     if all_match || child.children().is_empty() || document_matches(context, child, id)? {
-                        score += self.score_node(context, child, id, length)?;
+                        score = combine(score, self.score_node(context, child, id, length)?);
                     }
                 }
             }
@@ -110,35 +166,11 @@ impl<'q> Scorer<'q> {
         if !self.idfs.contains_key(lists) {
             context.hold(lists.iter().map(|name| 96 + name.len()).sum())?;
             let lengths = lists.iter().map(|name| context.list_len(name)).collect::<Result<Vec<_>>>()?;
-            let idf = idf(context, self.statistics, &mut self.sample_size, lists, &lengths)?;
-            self.idfs.insert(lists.to_vec(), idf);
+            let containing = document_frequency(context, &mut self.sample_size, lists, &lengths)?;
+            self.idfs.insert(lists.to_vec(), self.formula.idf(self.statistics, containing));
         }
-        let half_frequency = half_frequency(self.statistics, length.into());
-        Ok(term_score(self.idfs[lists], frequency, half_frequency))
+        Ok(self.formula.term_score(self.statistics, self.idfs[lists], frequency, length))
     }
-}
-
-/// Returns the inverse document frequency of a term whose lists have these names and lengths.
-pub(super) fn idf(
-    context: &mut Context,
-    statistics: Statistics,
-    sample_size: &mut SampleSize,
-    lists: &[Vec<u8>],
-    lengths: &[u64],
-) -> Result<f64> {
-    let documents = statistics.documents as f64;
-    let containing = documents.min(document_frequency(context, sample_size, lists, lengths)?);
-    Ok(libm::log(1.0 + (documents - containing + 0.5) / (containing + 0.5)))
-}
-
-/// Returns the frequency at which a term gets half its highest score, in a document of this length.
-pub(super) fn half_frequency(statistics: Statistics, length: u64) -> f64 {
-    let relative_length = length as f64 * statistics.documents as f64 / statistics.length.max(1) as f64;
-    K1 * (1.0 - B + B * relative_length)
-}
-
-pub(super) fn term_score(idf: f64, frequency: f64, half_frequency: f64) -> f64 {
-    if frequency == 0.0 { 0.0 } else { idf * frequency * (K1 + 1.0) / (frequency + half_frequency) }
 }
 
 /// Huge weights can produce a NaN, whose bits vary by CPU and must not reach a reply.

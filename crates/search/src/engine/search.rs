@@ -37,9 +37,13 @@ pub fn search(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) -> Re
     let distances = Columns::distances(context, &query)?;
     let sort = options.sort_source(context, &distances)?;
     let columns = options.columns(context, distances)?;
-    let mut scorer = Scorer::new(context, &query.filter, options.keys.as_ref())?;
+    let mut scorer = Scorer::new(context, &request, &query.filter, options.keys.as_ref())?;
 
-    let selection = Selection::open(context, &query, options.keys, sort.iter().map(|(source, _)| source))?;
+    let mut selection =
+        Selection::open(context, &query, options.keys, sort.iter().map(|(source, _)| source))?;
+    if let (Some(scorer), true) = (&mut scorer, options.cells.contains(&Cell::Score)) {
+        scorer.calibrate(context, &mut selection)?;
+    }
     let page = options.page;
     let (total, ids) = match (&sort, &mut scorer) {
         _ if page.count == 0 => order::as_selected(context, selection, page),
@@ -57,7 +61,11 @@ pub fn search(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) -> Re
             let reply = match (cell, &sort) {
                 (Cell::Key, _) => Reply::Bytes(Bytes::copy_from_slice(context.row(id)?.key())),
                 (Cell::Score, _) => {
-                    Reply::Double(scorer.as_mut().map_or(Ok(0.0), |scorer| scorer.score(context, id))?.into())
+                    let score = match &mut scorer {
+                        Some(scorer) => scorer.score(context, id).map(|score| scorer.rescale(score))?,
+                        None => 0.0,
+                    };
+                    Reply::Double(score.into())
                 }
                 (Cell::Payload, _) | (Cell::SortKey, None) => Reply::Nil,
                 (Cell::SortKey, Some((source, _))) => {

@@ -20,6 +20,12 @@ impl Node {
         Evaluation { row, matcher, positions: Vec::new() }.matches(self, false)
     }
 
+    /// Returns the positions of the words that this condition matches, or `None` if it isn't met.
+    pub(crate) fn positions(&self, row: &Row, matcher: &mut dyn Matcher) -> Result<Option<Vec<u32>>> {
+        let mut evaluation = Evaluation { row, matcher, positions: Vec::new() };
+        Ok(evaluation.matches(self, true)?.then_some(evaluation.positions))
+    }
+
     /// Returns the entries of a row that this leaf matches.
     pub(crate) fn entries<'a>(&self, row: &'a Row, meter: &mut dyn Meter) -> Result<Vec<Entry<'a>>> {
         let scan = |field: FieldId, meter: &mut dyn Meter| {

@@ -42,7 +42,8 @@ impl Row {
     ///
     /// # Errors
     ///
-    /// [`Error::Unindexable`] if a value doesn't suit its field, or the document exceeds a limit.
+    /// [`Error::Unindexable`] if a value doesn't suit its field, and [`Error::TooLarge`] if the
+    /// document exceeds a limit.
     pub fn build(
         schema: &Schema,
         key: &[u8],
@@ -288,9 +289,13 @@ fn check_limit(field: &Field, count: usize, max: usize, unit: &str) -> Result<()
     if count <= max {
         return Ok(());
     }
-    Err(failure(field, format_args!("More than {max} {unit}")))
+    Err(Error::TooLarge(describe(field, format_args!("More than {max} {unit}"))))
 }
 
 fn failure(field: &Field, reason: impl Display) -> Error {
-    Error::Unindexable(format!("{reason} (field `{}`)", printable(&field.name)))
+    Error::Unindexable(describe(field, reason))
+}
+
+fn describe(field: &Field, reason: impl Display) -> String {
+    format!("{reason} (field `{}`)", printable(&field.name))
 }

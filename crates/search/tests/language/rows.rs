@@ -53,7 +53,7 @@ fn only_indexed_content_counts_toward_the_limits_of_a_row() {
         ("TEXT", " ".repeat((1 << 20) + 1), "1048576 bytes"),
     ] {
         let result = build(&schema(&format!("SCHEMA f {field}")), &[string(&text)]);
-        assert!(matches!(&result, Err(Error::Unindexable(text)) if text.contains(reason)), "{result:?}");
+        assert!(matches!(&result, Err(Error::TooLarge(text)) if text.contains(reason)), "{result:?}");
         build(&schema(&format!("SCHEMA f {field} NOINDEX")), &[string(&text)]).unwrap();
     }
 }

@@ -19,6 +19,7 @@ use crate::{
         call::index::{StoredIndex, search_failure},
         json::{excerpt::Excerpt, meter::Meter, place::ALL_CHILDREN},
     },
+    mutants::{Mutant, planted},
     redis::json::{Node, Number, Type, enclose, path::Path, unquote},
 };
 
@@ -94,6 +95,10 @@ impl Index for View<'_, '_, '_> {
     fn strategy(&self) -> Strategy {
         // In the log, every replica must charge the same for a query.
         if self.call.is_in_log() { Strategy::Fixed } else { Strategy::Planned { row_cost: ROW_COST } }
+    }
+
+    fn has_scorers(&self) -> bool {
+        self.call.rules().scorers && !planted(Mutant::ScorerIgnored)
     }
 
     fn check_memory(&mut self, bytes: usize) -> Result<(), Error> {

@@ -65,6 +65,14 @@ impl Definition {
         })
     }
 
+    /// The vector fields whose JSON paths may select several values, with their positions.
+    pub(crate) fn multi_vector_fields(&self) -> impl Iterator<Item = (usize, &Field)> {
+        let fields = self.schema.fields.iter().enumerate().zip(self.paths.iter());
+        fields
+            .filter(|((_, field), path)| field.vector().is_some() && !path.is_singular())
+            .map(|(field, _)| field)
+    }
+
     pub(crate) fn is_live(&self) -> bool {
         self.retired_until.is_none()
     }

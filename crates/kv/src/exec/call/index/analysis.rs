@@ -78,7 +78,10 @@ impl StoredIndex {
                     let mut meter = RowMeter { call, failure: None };
                     match Row::build(&self.definition.schema, key, &values, old, &mut meter) {
                         Ok(analyzed) => Ok(analyzed),
-                        Err(reason @ Error::Unindexable(_)) => Err(reason),
+                        Err(Error::Unindexable(reason)) if self.has_several_vectors(&values) => {
+                            Err(Error::TooLarge(reason))
+                        }
+                        Err(reason @ (Error::Unindexable(_) | Error::TooLarge(_))) => Err(reason),
                         Err(error) => return Err(meter.failure.unwrap_or_else(|| search_failure(error))),
                     }
                 }
@@ -101,6 +104,15 @@ impl StoredIndex {
             };
             Ok(Analysis { result, field_expiry })
         })
+    }
+
+    /// Whether a path has selected several vectors, which Redis would index. Only an index from
+    /// before feature level 4 can have such a path.
+    fn has_several_vectors(&self, values: &[Value]) -> bool {
+        let is_array = |value: &Value| matches!(value, Value::Array(_));
+        self.definition.multi_vector_fields().any(
+            |(position, _)| matches!(&values[position], Value::Array(items) if items.iter().any(is_array)),
+        )
     }
 
     fn hash_values(

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use pontoon_search::Schema;
+use pontoon_search::{Schema, printable};
 
 use super::{NAME_BYTES_MAX, PARSE_ELEMENTS, StoredIndex, background};
 use crate::{
@@ -53,6 +53,7 @@ impl StoredIndex {
         }
         let id = IndexId(call.log().entry.new_value_id().0);
         let definition = define(call, Definition::new(id, database, name.clone(), schema)?)?;
+        check_vector_paths(call, &definition, 0)?;
         let mut index = StoredIndex { definition, state: IndexState::default() };
         if !index.definition.schema.skip_initial_scan {
             index.begin_backfill(call)?;
@@ -64,7 +65,8 @@ impl StoredIndex {
     pub(crate) fn alter(mut self, call: &mut Call, schema: Schema) -> Result<(), Failure> {
         self.check_intact()?;
         let Definition { id, database, name, aliases, .. } = (*self.definition).clone();
-        define(call, Definition { aliases, ..Definition::new(id, database, name, schema)? })?;
+        let altered = define(call, Definition { aliases, ..Definition::new(id, database, name, schema)? })?;
+        check_vector_paths(call, &altered, self.definition.schema.fields.len())?;
         if !self.state.is_backfilling() {
             self.state.complete_fields = self.definition.schema.fields.len() as u64;
         }
@@ -124,6 +126,18 @@ impl StoredIndex {
             call.log().indexes.debts.insert(self.id(), weight);
         }
         Ok(())
+    }
+}
+
+/// Refuses the fields from position `first` on if an index couldn't hold all of their vectors.
+fn check_vector_paths(call: &Call, definition: &Definition, first: usize) -> Result<(), CommandError> {
+    match definition.multi_vector_fields().find(|(position, _)| *position >= first) {
+        Some((_, field)) if call.rules().enforces_index_limits => Err(CommandError::from(format!(
+            "ERR not executed: several vectors per field are not supported by Pontoon, and the path '{}' \
+             may select several; use a path to one array, and store each vector in a document of its own",
+            printable(&field.path)
+        ))),
+        _ => Ok(()),
     }
 }
 

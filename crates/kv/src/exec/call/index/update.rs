@@ -1,11 +1,11 @@
 //! Index maintenance: compares a document with its row, and writes the difference.
 
 use bytes::Bytes;
-use pontoon_search::{Analyzed, Change, FieldId, Row, list};
+use pontoon_search::{Analyzed, Change, Error, FieldId, Row, list, printable};
 
 use super::{StoredIndex, analysis::Analysis, background::WEIGHT_MAX, inconsistent, search_failure};
 use crate::{
-    Call, Encoding, Failure, Reader, StoreError,
+    Call, Encoding, Failure, FixedLimit, Reader, StoreError,
     data::{
         collection::PostingList,
         index::{
@@ -15,7 +15,8 @@ use crate::{
         read_ahead::{Probe, Upcoming},
         record::{Chunked, Head},
     },
-    exec::spec::{DENYOOM, Effect},
+    exec::spec::{DENYOOM, Effect, INTERNAL},
+    mutants::{Mutant, planted},
 };
 
 /// Size that a document counts for, besides its key, row, postings and vectors.
@@ -38,6 +39,15 @@ enum Edit {
     Remove,
 }
 
+/// What happens if a document exceeds the limits of a row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Excess {
+    /// The write fails.
+    Refuse,
+    /// The document becomes an indexing failure.
+    Report,
+}
+
 impl Call<'_, '_> {
     /// Applies the noted changes, from position `first` on, to their indexes. This is the only way
     /// in which a write reaches an index.
@@ -54,12 +64,13 @@ impl Call<'_, '_> {
         for changes in changes.chunk_by(|one, other| one.index == other.index) {
             let Some(definition) = self.log().indexes.get(changes[0].index) else { continue };
             StoredIndex::open(self, definition)?.maintain(self, |index, call| {
+                let is_alone = changes.len() == 1 && !call.command.touches_any_key();
                 let mut corrected_bytes = 0;
                 let mut changes = Upcoming::new(call, changes);
                 while let Some(change) =
                     changes.next(call, |probe, change| index.probe_document(probe, change))
                 {
-                    index.apply(call, change, &mut corrected_bytes)?;
+                    index.apply(call, change, is_alone, &mut corrected_bytes)?;
                 }
                 Ok(())
             })?;
@@ -122,18 +133,20 @@ impl StoredIndex {
         old: Option<DocumentRecord>,
     ) -> Result<(), Failure> {
         let head = self.document(call, store_key, key)?;
-        let new = head.map(|head| self.index_document(call, key, &head, old)).transpose()?;
+        let new = head.map(|head| self.index_document(call, key, &head, old, Excess::Report)).transpose()?;
         self.replace_document(call, store_key, old, new)
     }
 
     /// Makes the index reflect a write. Only a client that adds data can run out of budget here, so
     /// imports never get stuck, and an unindexed document can always be changed or moved.
     ///
-    /// `corrected_bytes` sums up the over-budget documents that the command has queued again.
+    /// `is_alone` says that the command names this key and changes no other in the index, and
+    /// `corrected_bytes` sums up the over-budget documents that it has queued again.
     fn apply(
         &mut self,
         call: &mut Call,
         change: &DocumentChange,
+        is_alone: bool,
         corrected_bytes: &mut u64,
     ) -> Result<(), Failure> {
         let DocumentChange { store_key, key, kind, old_bytes, .. } = change;
@@ -159,13 +172,21 @@ impl StoredIndex {
             Some(Status::Indexed) if !call.is_imported() => false,
             _ => bytes >= LARGE_BYTES,
         };
+        // A document may always move within the index, and an unindexed one may always shrink.
+        let is_checked = call.rules().enforces_index_limits
+            && (is_alone || call.spec().has(DENYOOM))
+            && (adds_data || old.is_none_or(|old| old.status == Status::Indexed))
+            && !self.may_have_been_too_large(old, *old_bytes, bytes)
+            && !planted(Mutant::OversizedDocumentStored);
+        let is_of_client = self.definition.is_live() && !call.is_imported();
         let new = match old {
             Some(old) if *kind == ChangeKind::Expiry => old,
             // Trying again would waste a whole budget on each write, such as an `HINCRBY`.
             Some(old) if old.status == Status::OverBudget && is_minor_change => old,
-            _ if adds_data && self.definition.is_live() && !call.is_imported() => {
-                self.index_document(call, key, &head, old)?
+            _ if is_checked && is_of_client && !call.spec().has(INTERNAL) => {
+                self.index_document(call, key, &head, old, Excess::Refuse)?
             }
+            _ if adds_data && is_of_client => self.index_document(call, key, &head, old, Excess::Report)?,
             _ if may_exceed_budget => {
                 call.log().indexes.debts.insert(self.id(), WEIGHT_MAX);
                 let record = old.unwrap_or_else(|| DocumentRecord {
@@ -174,9 +195,19 @@ impl StoredIndex {
                 });
                 DocumentRecord { field_expiry: Some(DEFERRED), ..record }
             }
-            _ => self.index_document(call, key, &head, old)?,
+            _ => self.index_document(call, key, &head, old, Excess::Report)?,
         };
         self.replace_document(call, store_key, old, Some(DocumentRecord { end: head.end(), ..new }))
+    }
+
+    /// Whether a document may have exceeded a limit even before a write changed its size.
+    fn may_have_been_too_large(&self, old: Option<DocumentRecord>, old_bytes: u64, bytes: u64) -> bool {
+        match old {
+            Some(DocumentRecord { status: Status::TooLarge | Status::OverBudget, .. }) => true,
+            Some(old) if old.fields == self.definition.schema.fields.len() as u64 => false,
+            // The old value is gone, and no backfill has analyzed it, so its size has to tell.
+            _ => old_bytes > 0 && old_bytes >= LARGE_BYTES.min(bytes / 2),
+        }
     }
 
     /// Writes the row, postings and vectors of a document, and returns its new record.
@@ -186,6 +217,7 @@ impl StoredIndex {
         key: &[u8],
         head: &Head,
         old: Option<DocumentRecord>,
+        excess: Excess,
     ) -> Result<DocumentRecord, Failure> {
         let start_weight = call.log().usage.weight();
         let old_id = old.filter(|old| old.status == Status::Indexed).map(|old| old.id);
@@ -199,7 +231,20 @@ impl StoredIndex {
                     self.write_row(call, record.id, old_row, vectors.unwrap_or_default(), analyzed)?;
                 DocumentRecord { length, bytes: record.bytes + bytes, ..record }
             }
-            Err(reason) => self.write_failure(call, key, Status::Invalid, reason.to_string()),
+            Err(Error::TooLarge(reason)) if excess == Excess::Refuse => {
+                let [key, name] = [key, &self.definition.name[..]].map(printable);
+                let text = format!(
+                    "ERR not executed: '{key}' would exceed a limit of index '{name}': {reason}; split the \
+                     document, or keep that content in a NOINDEX field"
+                );
+                return Err(FixedLimit::IndexedContent.error_from(text).into());
+            }
+            Err(reason) => {
+                let is_invalid =
+                    matches!(reason, Error::Unindexable(_)) && call.rules().enforces_index_limits;
+                let status = if is_invalid { Status::Invalid } else { Status::TooLarge };
+                self.write_failure(call, key, status, reason.to_string())
+            }
         };
         // Writes must not create background work faster than it gets done.
         if self.state.totals.removed > 0 || field_expiry.is_some() {
@@ -309,7 +354,9 @@ impl StoredIndex {
                     self.state.totals.removed += 1;
                     call.log().indexes.schedule(self.id(), 0);
                 }
-                Status::Invalid | Status::OverBudget => call.log().put(self.id().row_key(old.id), None),
+                Status::TooLarge | Status::OverBudget | Status::Invalid => {
+                    call.log().put(self.id().row_key(old.id), None)
+                }
             }
         }
         if let Some(new) = new {
