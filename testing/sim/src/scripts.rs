@@ -1,6 +1,7 @@
 //! Scripted runs: rare situations that random faults would take a long time to reach.
 
 mod clocks;
+mod complete_results;
 mod figure_8;
 mod hanging_disk;
 mod hanging_reads;
@@ -38,10 +39,16 @@ pub enum Script {
     BlockedCallsEnd,
     /// Members that are two changes behind can't elect a leader under the old membership
     CandidateBehind,
+    /// The cluster undoes a jump of all clocks despite an election, but follows no other step back
+    ClockRepair,
     /// An operator resets a clock that ran a year ahead, and keys keep their TTLs
     ClockReset,
+    /// Exactly the subscribers that miss keyspace notifications lose their proxy connections
+    DroppedEvents,
     /// A request in an expired session is refused
     ExpiredStaysExpired,
+    /// Scans and queries on any server return no key that had expired when they began
+    ExpiringKeys,
     /// Servers agree on which sessions have expired, whatever their clocks show
     ExpiryIsTheSameEverywhere,
     /// A majority doesn't commit an entry of an earlier term (Raft paper, figure 8)
@@ -66,8 +73,12 @@ pub enum Script {
     LocalReads,
     /// Entries that are appended during a snapshot transfer stay in the log
     LongSnapshot,
+    /// A consumer gets all of its pending entries in one call, on any server
+    PendingEntries,
     /// A single voter loses its first writes as the leader after a learner has received them
     PowerCuts,
+    /// Every accepted document is found, with the score that the query has asked for
+    Search,
     /// A split completes even if its new servers lag by more than the log's length
     ShortLogSplit,
     /// One slow clock shortens no lock, whichever servers are down
@@ -106,6 +117,8 @@ impl Script {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.log_bytes_max = Some(LOG_BYTES_MAX);
             }
+            // The lowest budget lowers the limit on deliveries.
+            Script::PendingEntries => setup.config.limits.write_steps_max = 1 << 17,
             Script::HangingDisk => {
                 setup.config.uncommitted_bytes_max = hanging_disk::UNCOMMITTED_BYTES_MAX;
                 setup.config.append_bytes_max = hanging_disk::UNCOMMITTED_BYTES_MAX;
@@ -119,8 +132,11 @@ impl Script {
         match self {
             Script::BlockedCallsEnd => blocked_calls_end(world, leader),
             Script::CandidateBehind => membership::candidate_behind(world, leader),
+            Script::ClockRepair => clocks::clock_repair(world, leader),
             Script::ClockReset => clocks::clock_reset(world, leader),
+            Script::DroppedEvents => complete_results::dropped_events(world, leader),
             Script::ExpiredStaysExpired => sessions::expired_stays_expired(world, leader),
+            Script::ExpiringKeys => complete_results::expiring_keys(world, leader),
             Script::ExpiryIsTheSameEverywhere => sessions::expiry_is_the_same_everywhere(world, leader),
             Script::Figure8 => figure_8::run(world, leader),
             Script::InitialMemberRestarts => splits::initial_member_restarts(world, leader),
@@ -133,7 +149,9 @@ impl Script {
             Script::LearnerReads => membership::learner_reads(world, leader),
             Script::LateSnapshot => late_snapshot::run(world, leader),
             Script::LongSnapshot => long_snapshot::run(world, leader),
+            Script::PendingEntries => complete_results::pending_entries(world, leader),
             Script::PowerCuts => membership::power_cuts(world, leader),
+            Script::Search => complete_results::search(world, leader),
             Script::ShortLogSplit => splits::short_log(world, leader),
             Script::SlowClock => clocks::slow_clock(world, leader),
             Script::SlowLearners => membership::slow_learners(world, leader),

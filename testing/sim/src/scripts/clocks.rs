@@ -1,13 +1,15 @@
 //! Wrong clocks together with restarts.
 
 use pontoon_kv::Reply;
+use pontoon_replica::{Answer, Request};
 
 use super::next;
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server, await_leader, outcome},
+    command::{parse, words},
     history::Outcome,
-    time::SECOND,
+    time::{MS, SECOND},
     world::World,
 };
 
@@ -54,6 +56,45 @@ pub(super) fn clock_reset(world: &mut World, server: Server) -> Result<(), Viola
     expect(world, server, "EXISTS lock", Reply::Integer(1))?;
     world.run_for(6 * SECOND)?;
     expect(world, server, "SET lock second NX", Reply::Ok)
+}
+
+pub(super) fn clock_repair(world: &mut World, leader: Server) -> Result<(), Violation> {
+    const PROPERTY: &str = "the cluster clock goes back only to undo a jump";
+    let witness = next(world, leader);
+    let start_s = time_s(world, witness)? - (world.now() / SECOND).cast_signed();
+    let set_clocks = |world: &mut World, error_s: i64, duration_s: u64| {
+        world.servers().for_each(|server| world.set_clock_error(server, error_s * 1000));
+        world.run_for(duration_s * SECOND)?;
+        Ok::<_, Violation>(time_s(world, witness)? - start_s - (world.now() / SECOND).cast_signed())
+    };
+    // Half speed loses 7 s each time. The jump in between is too small to explain the second step.
+    for (error_s, duration_s, expected_s) in [(-600, 14, -7), (30, 2, 30), (-600, 14, 23), (3_600, 3, 3_600)]
+    {
+        let ahead_s = set_clocks(world, error_s, duration_s)?;
+        ensure!(ahead_s.abs_diff(expected_s) <= 2, PROPERTY, "{ahead_s} s ahead, not {expected_s} s");
+    }
+    let locked_at = world.now();
+    expect(world, witness, "SET lock first PX 60000", Reply::Ok)?;
+    let ahead_s = set_clocks(world, 0, 8)?;
+    ensure!(ahead_s > 3_000, PROPERTY, "{ahead_s} s ahead before a majority has agreed for 10 s");
+    let leader = await_leader(world)?;
+    world.crash(leader);
+    world.run_for(3 * SECOND)?;
+    world.start(leader);
+    let ahead_s = set_clocks(world, 0, 11)?;
+    ensure!(ahead_s.abs() <= 2, "the cluster undoes a jump of its clock", "it's {ahead_s} s ahead");
+    world.run_for(locked_at + 59_500 * MS - world.now())?;
+    expect(world, witness, "EXISTS lock", Reply::Integer(1))
+}
+
+/// Returns the cluster's Unix time in seconds, according to a new log entry.
+fn time_s(world: &mut World, server: Server) -> Result<i64, Violation> {
+    let answer = world.request(server, Request::LoggedRead(parse(&words("TIME"))))?;
+    let Answer::Reply(Reply::Array(parts)) = &answer else {
+        return Err(Violation::new("the script continues", format!("{answer:?}")));
+    };
+    let Reply::Bytes(seconds) = &parts[0] else { panic!("TIME returns strings") };
+    Ok(String::from_utf8_lossy(seconds).parse().expect("TIME returns numbers"))
 }
 
 fn expect(world: &mut World, server: Server, command: &str, reply: Reply) -> Result<(), Violation> {

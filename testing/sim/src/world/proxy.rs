@@ -85,6 +85,8 @@ pub(super) struct Proxy {
     phase: Phase,
     /// The unread replies of each [manual client](World::add_manual_client).
     manual_clients: BTreeMap<usize, BytesMut>,
+    /// The manual clients whose connections the proxy has closed.
+    disconnected_clients: Vec<usize>,
     /// The additional delay of each direction between the proxy and an address.
     distances_us: BTreeMap<String, u64>,
 }
@@ -165,6 +167,7 @@ impl World {
             visitors: Visitors::default(),
             phase: Phase::Serving,
             manual_clients: BTreeMap::new(),
+            disconnected_clients: Vec::new(),
             distances_us: BTreeMap::new(),
         });
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
@@ -417,7 +420,8 @@ impl World {
             return self.record(result);
         }
         if let Some(unread) = self.proxy().manual_clients.get_mut(&application) {
-            return unread.unsplit(replies);
+            unread.unsplit(replies);
+            return self.proxy().disconnected_clients.extend(is_done.then_some(application));
         }
         if application >= retrying_clients::FIRST {
             return self.on_retrying_replies(application, replies, is_done);

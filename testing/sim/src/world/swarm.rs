@@ -31,6 +31,8 @@ pub(super) struct SwarmClient {
     may_run_at_level_1: bool,
     /// Whether the cluster's level may lack commands of the request in flight.
     may_lack_commands: bool,
+    /// Whether the cluster's level may shorten a read of pending entries, where the reference fails.
+    may_shorten_rereads: bool,
 }
 
 impl World {
@@ -48,12 +50,15 @@ impl World {
             is_in_step: true,
             may_run_at_level_1: true,
             may_lack_commands: false,
+            may_shorten_rereads: false,
         });
     }
 
     pub(super) fn send_swarm_request(&mut self, id: ClientId) {
         let has_search = self.groups.iter().all(|group| group.members.limits.level.rules().search);
         let has_bloom = self.groups.iter().all(|group| group.members.limits.level.rules().bloom_filters);
+        let rereads_all =
+            self.groups.iter().all(|group| group.members.limits.level.rules().rereads_all_pending);
         let Some(swarm) = self.clients[id].swarm.as_mut().filter(|swarm| !swarm.reference.is_over()) else {
             return;
         };
@@ -73,6 +78,8 @@ impl World {
         let words = if words[0] == "BATCH" { words } else { transaction([words]) };
         swarm.may_run_at_level_1 = !has_search;
         swarm.may_lack_commands = !has_bloom && swarm.reference.generator.shape.has_bloom_filters();
+        swarm.may_shorten_rereads =
+            !rereads_all && words.iter().any(|word| word.eq_ignore_ascii_case(b"XREADGROUP"));
         swarm.pending = Some((parse(&words), is_well_formed));
         let op = self.history.call_unchecked();
         self.start_request(id, op, words);
@@ -105,6 +112,10 @@ impl SwarmClient {
         }
         // The server refuses such a command, but in a script it only fails.
         if *reply != expected && self.may_lack_commands {
+            self.is_in_step = false;
+            return Ok(false);
+        }
+        if *reply != expected && self.may_shorten_rereads && (lowered.is_some() || exceeds_limit(&expected)) {
             self.is_in_step = false;
             return Ok(false);
         }

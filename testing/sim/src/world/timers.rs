@@ -2,6 +2,7 @@
 //!
 //! The timers share a few names, so writes often find an expired key before the reaper does. Some
 //! of those writes are undone, because they fail or the unread stream has filled the database.
+//! Some timers are overdue from the start, and some writes try to replace the stream.
 
 use bytes::Bytes;
 use pontoon_kv::{Change, Database, EXPIRY_STREAM, Reply};
@@ -25,7 +26,7 @@ pub(crate) const TIMERS: u8 = 12;
 const ENABLED_WITHIN_US: u64 = 60 * SECOND;
 
 /// Starts a timer unless it's running, and lists its unique value in the same atomic step.
-const START: &str = "if redis.call('SET', KEYS[1], ARGV[1], 'NX', 'PX', ARGV[2]) then \
+const START: &str = "if redis.call('SET', KEYS[1], ARGV[1], 'NX', ARGV[2], ARGV[3]) then \
     redis.call('RPUSH', 'started', ARGV[1]) end";
 
 #[derive(Debug)]
@@ -59,14 +60,25 @@ impl World {
         if self.applications.are_stopped {
             return;
         }
+        let rules = || self.groups.iter().map(|group| group.members.limits.level.rules());
+        let records_overdue_keys = rules().all(|rules| rules.records_overdue_keys);
+        let reserves_stream = rules().all(|rules| rules.reserves_expiry_stream);
         let Timers { rng, requests } = &mut self.timers;
         *requests += 1;
         let key = format!("timer-{}", rng.below(3));
         let request = if rng.chance(0.3) {
             // This fails whether or not the timer exists.
             words(&format!("LSET {key} 0 x"))
+        } else if reserves_stream && rng.chance(0.1) {
+            words(&match *rng.pick(&["SET", "SADD", "RENAME", "COPY"]) {
+                "RENAME" => format!("RENAME {key} {EXPIRY_STREAM}"),
+                "COPY" => format!("COPY {key} {EXPIRY_STREAM} REPLACE"),
+                name => format!("{name} {EXPIRY_STREAM} x"),
+            })
         } else {
-            let arguments = [*requests, rng.within((1, 150))].map(|number| number.to_string().into());
+            let unit = if records_overdue_keys && rng.chance(0.2) { "PXAT" } else { "PX" };
+            let arguments = [requests.to_string(), unit.to_owned(), rng.within((1, 150)).to_string()];
+            let arguments = arguments.map(Bytes::from);
             script(START, false, &key.into(), arguments)
         };
         let pause = rng.within((5 * MS, 100 * MS));
@@ -100,6 +112,7 @@ impl World {
             };
             let started: Vec<_> = elements(&read("LRANGE started 0 -1")).iter().map(last_string).collect();
             let entries = read(&format!("XRANGE {EXPIRY_STREAM} - +"));
+            ensure!(!matches!(entries, Reply::Error(_)), "the expiry stream keeps its type", "{entries:?}");
             let recorded: Vec<_> = elements(&entries).iter().map(last_string).collect();
             // `DBSIZE` includes the expired keys that haven't been removed yet.
             let Reply::Integer(keys) = read("DBSIZE") else { panic!("DBSIZE returns an integer") };

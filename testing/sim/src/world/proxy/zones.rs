@@ -44,6 +44,11 @@ impl World {
         self.send_to_proxy(client, &words(request));
     }
 
+    /// Whether the proxy has closed the connection of a manual client.
+    pub fn is_disconnected(&mut self, client: usize) -> bool {
+        self.proxy().disconnected_clients.contains(&client)
+    }
+
     /// Takes the next reply that a manual client has received.
     pub fn take_reply_of(&mut self, client: usize) -> Option<Reply> {
         let unread = self.proxy().manual_clients.get_mut(&client).expect("the client was added");
