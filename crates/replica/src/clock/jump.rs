@@ -1,6 +1,6 @@
 //! Undoes a forward jump of the cluster's Unix time, once the servers' clocks have returned.
 //!
-//! A majority of clocks that is behind the cluster may be the wrong side, so that alone is no reason
+//! A majority of clocks that is behind the cluster may itself be wrong, so that alone is no reason
 //! to follow it. But every member sees the corrections in the log, and its uptime tells it what the
 //! time would be without them. A leader goes back only that far, and only if the majority is closer
 //! to that time than to the cluster's.

@@ -59,8 +59,8 @@ impl<'q> Scorer<'q> {
         Ok(())
     }
 
-    /// Prepares [`Scorer::rescale`]. If that needs the highest score, this consumes a selection that
-    /// hasn't started, and replaces it with a list of the same documents.
+    /// Prepares [`Scorer::rescale`]. If that needs the highest score, this consumes a selection
+    /// that hasn't started, and replaces it with a list of the same documents.
     pub(super) fn calibrate(&mut self, context: &mut Context, selection: &mut Selection) -> Result<()> {
         if self.formula != Formula::Bm25Norm {
             return Ok(());

@@ -31,7 +31,7 @@ pub(super) struct SwarmClient {
     may_run_at_level_1: bool,
     /// Whether the cluster's level may lack commands of the request in flight.
     may_lack_commands: bool,
-    /// Whether the cluster's level may shorten a read of pending entries, where the reference fails.
+    /// Whether the cluster's level may shorten a read of pending entries, unlike the reference.
     may_shorten_rereads: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Disconnects the subscribers that would miss keyspace notifications which a log entry has dropped.
+//! Disconnects the subscribers of keyspace notifications that a log entry has dropped.
 
 use pontoon_kv::{
     Gap, Index, Topic,

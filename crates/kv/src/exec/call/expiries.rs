@@ -66,7 +66,7 @@ impl Call<'_, '_> {
         }
     }
 
-    /// The expiry times, in milliseconds, that have passed by this server's clock but not the log's.
+    /// The times, in milliseconds, that have passed by this server's clock but not the log's.
     pub(super) fn undecided_times(&self) -> Option<RangeInclusive<u64>> {
         match &self.state {
             State::Log(_) => None,
