@@ -3,11 +3,10 @@
 use std::{convert::Infallible, future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes, BytesMut};
-use pontoon_resp::{ErrorCode, Reply, ReplyLimits, ReplyParser, encode_request};
+use pontoon_resp::{ErrorCode, Reply, ReplyLimits, ReplyParser, connect::DIALER, encode_request};
 use rustls::ClientConfig;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
     sync::mpsc,
     time::{sleep, timeout},
 };
@@ -105,7 +104,10 @@ struct Reader {
 }
 
 async fn open(options: &ClerkOptions, server: &str) -> io::Result<(SocketAddr, Reader, Writer)> {
-    let socket = TcpStream::connect(server).await?;
+    // Both steps end before the pool's own timeout, so that the error names the cause. A slow
+    // lookup continues meanwhile, and a later attempt uses its result.
+    let lookup_timeout = options.connect_timeout * 2 / 5;
+    let socket = DIALER.connect(server, lookup_timeout, options.connect_timeout / 2).await?;
     let address = socket.peer_addr()?;
     let (socket, writer) = transport::open(options, server, socket).await?;
     let limits = ReplyLimits {

@@ -53,7 +53,7 @@ pub struct ClerkOptions {
     /// `session-ttl`.
     pub session_ttl: Duration,
     /// Timeout for opening and verifying a connection. The Clerk connects to all servers in
-    /// parallel.
+    /// parallel. A slower DNS lookup continues in the background, and a later attempt uses its result.
     pub connect_timeout: Duration,
     /// How long a server may be *silent* before its pending requests are also sent to another
     /// server. The first reply wins. A server is silent while replies are outstanding and no data

@@ -81,6 +81,7 @@ impl Source {
     pub(crate) fn connect(&self) -> Result<Connection, ConnectionError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut connection = Connection::open_to(Remote::Source, &self.address, &self.access, deadline)?;
+        let deadline = deadline + connection.connect_time();
         match connection.call(&["PING"], deadline) {
             Ok(Reply::Error(error))
                 if matches!(ErrorCode::of(&error), Some(ErrorCode::NoAuth | ErrorCode::Denied)) =>

@@ -2,8 +2,8 @@
 //! RESP3.
 //!
 //! Servers use [`RequestParser`] and [`encode()`]; clients use [`encode_request`] and
-//! [`ReplyParser`]. The crate does no I/O: you pass it the bytes that you receive, and send the
-//! bytes that it encodes.
+//! [`ReplyParser`]. They do no I/O: you pass in the bytes that you receive, and send the bytes that
+//! they encode. Only the optional feature `connect` opens sockets.
 //!
 //! ```
 //! use bytes::BytesMut;
@@ -30,6 +30,8 @@
 
 mod address;
 pub mod cluster;
+#[cfg(feature = "connect")]
+pub mod connect;
 mod encode;
 mod error_code;
 mod frame;

@@ -197,7 +197,8 @@ fn visit_new_servers(servers: Vec<String>, access: &Access) {
         let server = &member.client;
         let deadline = Instant::now() + DEAD_AFTER;
         let opened = Connection::open(server, access, deadline);
-        if let Err(reason) = opened.and_then(|mut new| new.call(&["PONTOON", "LOG"], deadline)) {
+        let ask = |mut new: Connection| new.call(&["PONTOON", "LOG"], deadline + new.connect_time());
+        if let Err(reason) = opened.and_then(ask) {
             tracing::debug!(server, %reason, "cannot read the log from a server that is waiting for a split");
         }
     });

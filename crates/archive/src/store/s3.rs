@@ -39,6 +39,9 @@ const RETRIES_MAX: usize = 4;
 /// because they reuse the request's signature.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
+/// Timeout for a connection, including its lookup. A silent name server would use up the default.
+const CONNECT_TIMEOUT: Duration = pontoon_resp::connect::LOOKUP_TIMEOUT;
+
 /// Read timeout for requests other than uploads. Their total duration is practically unlimited, so
 /// slow links still work.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -296,7 +299,7 @@ fn client(
     let retry = RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIME, ..RetryConfig::default() };
     let builder = builder
         .clone()
-        .with_client_options(options.with_timeout(REQUEST_TIME_MAX))
+        .with_client_options(options.with_timeout(REQUEST_TIME_MAX).with_connect_timeout(CONNECT_TIMEOUT))
         .with_retry(retry)
         // A bucket with object lock refuses an upload without a checksum.
         .with_checksum_algorithm(Checksum::SHA256)

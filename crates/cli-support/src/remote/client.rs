@@ -14,7 +14,7 @@ use std::{
 };
 
 use pontoon_admin::{Role, ServerStatus};
-use pontoon_resp::{ErrorCode, Reply};
+use pontoon_resp::{ErrorCode, Reply, connect::DIALER};
 use pontoon_wire::REOPEN_TIME;
 
 use super::{
@@ -100,6 +100,9 @@ impl ShardClient {
     /// Creates a client that connects at its first request.
     pub fn new(addresses: Vec<String>, access: Access) -> ShardClient {
         let addresses = access.live_first(addresses);
+        for address in &addresses {
+            DIALER.prefetch(address);
+        }
         ShardClient { addresses, access, connection: None, failed: BTreeSet::new(), is_visitor: false }
     }
 
@@ -301,13 +304,14 @@ impl ShardClient {
         let server = &*self.addresses[0];
         let now = Instant::now();
         let is_new = self.connection.is_none();
-        let alive_by = now + timeouts.alive;
-        let deadline = now + timeouts.total;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None if self.is_visitor => Connection::visit(server, &self.access, deadline)?,
-            None => Connection::open(server, &self.access, alive_by)?,
+            None if self.is_visitor => Connection::visit(server, &self.access, now + timeouts.total)?,
+            None => Connection::open(server, &self.access, now + timeouts.alive)?,
         };
+        let start = if is_new { now + connection.connect_time() } else { now };
+        let alive_by = start + timeouts.alive;
+        let deadline = start + timeouts.total;
         let result = work(Attempt { server, connection: &mut connection, is_new, deadline, alive_by })?;
         self.connection = Some(connection);
         Ok(result)

@@ -3,7 +3,7 @@
 use std::{
     error::Error,
     io::{self, Read, Write},
-    net::{TcpStream, ToSocketAddrs},
+    net::TcpStream,
     sync::Arc,
     thread,
     time::{Duration, Instant},
@@ -15,6 +15,7 @@ use pontoon_net::tls;
 use pontoon_resp::{
     ErrorCode, Reply, ReplyLimits, ReplyParser,
     cluster::{ShardId, SlotRange},
+    connect::DIALER,
 };
 use pontoon_wire::REOPEN_TIME;
 use rustls::{AlertDescription, CertificateError, ClientConfig, ClientConnection};
@@ -145,11 +146,12 @@ pub struct Connection {
     tls: Option<ClientConnection>,
     parser: ReplyParser,
     received: BytesMut,
+    connect_time: Duration,
 }
 
 impl Connection {
     /// Connects to `host:port`, verifies the cluster id if `access` has a pin, and authenticates if
-    /// it has a password.
+    /// it has a password. The deadline is extended by the [`connect_time`](Self::connect_time).
     ///
     /// # Errors
     ///
@@ -179,37 +181,39 @@ impl Connection {
         access: &Access,
         deadline: Instant,
     ) -> Result<Connection, ConnectionError> {
-        let unreachable = |error| remote.unreachable(error);
         let tls = access.tls.as_ref().map(|config| tls_connection(address, &config.get())).transpose()?;
-        let addresses = address.to_socket_addrs().map_err(unreachable)?;
-        let mut last_error = ConnectionError::Unreachable("no such host".to_string());
-        for socket in addresses {
-            let timeout = match remote {
-                Remote::Pontoon => time_left(deadline)?.min(DEAD_AFTER),
-                // A source may be far away, and no other server can take its place.
-                Remote::Source => time_left(deadline)?,
-            };
-            match TcpStream::connect_timeout(&socket, timeout) {
-                Ok(stream) => {
-                    // Otherwise, the second request of a pipeline waits for the first reply.
-                    stream.set_nodelay(true).map_err(unreachable)?;
-                    let parser = ReplyParser::new(ReplyLimits::default());
-                    let mut connection =
-                        Connection { remote, stream, tls, parser, received: BytesMut::new() };
-                    if let Some(pin) = &access.pin {
-                        let Identity { cluster, slots } = connection.identity(deadline)?;
-                        pin.check(address, cluster)?;
-                        if let Some(wanted) = access.shard.filter(|wanted| *wanted != slots.shard()) {
-                            return Err(ConnectionError::OtherShard { found: slots.shard(), wanted });
-                        }
-                    }
-                    connection.authenticate(access.login.as_ref(), deadline)?;
-                    return Ok(connection);
-                }
-                Err(error) => last_error = unreachable(error),
+        let timeout = match remote {
+            Remote::Pontoon => time_left(deadline)?.min(DEAD_AFTER),
+            // A source may be far away, and no other server can take its place.
+            Remote::Source => time_left(deadline)?,
+        };
+        let started = Instant::now();
+        let stream = DIALER.connect_blocking(address, timeout).map_err(|error| match error.kind() {
+            io::ErrorKind::ConnectionRefused => ConnectionError::NotListening,
+            _ => ConnectionError::Unreachable(error.to_string()),
+        })?;
+        let connect_time = started.elapsed();
+        let deadline = deadline + connect_time;
+        // Otherwise, the second request of a pipeline waits for the first reply.
+        stream.set_nodelay(true).map_err(|error| remote.unreachable(error))?;
+        let parser = ReplyParser::new(ReplyLimits::default());
+        let mut connection =
+            Connection { remote, stream, tls, parser, received: BytesMut::new(), connect_time };
+        if let Some(pin) = &access.pin {
+            let Identity { cluster, slots } = connection.identity(deadline)?;
+            pin.check(address, cluster)?;
+            if let Some(wanted) = access.shard.filter(|wanted| *wanted != slots.shard()) {
+                return Err(ConnectionError::OtherShard { found: slots.shard(), wanted });
             }
         }
-        Err(last_error)
+        connection.authenticate(access.login.as_ref(), deadline)?;
+        Ok(connection)
+    }
+
+    /// The time spent on finding an address that accepts connections. A slow name server or a dead
+    /// address says nothing about the server, so add this to the deadline of the first request.
+    pub fn connect_time(&self) -> Duration {
+        self.connect_time
     }
 
     /// Waits until the cluster's id is pinned. A command that reconnects calls this before its

@@ -67,10 +67,14 @@ impl Probe {
         request: &[&str],
         timeout: Duration,
     ) -> Result<T, ConnectionError> {
-        let deadline = Instant::now() + timeout;
+        let mut deadline = Instant::now() + timeout;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => Connection::open(&self.address, &self.access, deadline)?,
+            None => {
+                let connection = Connection::open(&self.address, &self.access, deadline)?;
+                deadline += connection.connect_time();
+                connection
+            }
         };
         let answer = decode(connection.call(request, deadline)?)?;
         self.connection = Some(connection);

@@ -44,7 +44,10 @@ impl Pin {
         }
         let anonymous = &Access { tls: access.tls.clone(), ..Access::default() };
         let deadline = Instant::now() + DISCOVERY_TIMEOUT;
-        let ask = |server: &str| Connection::open(server, anonymous, deadline)?.identity(deadline);
+        let ask = |server: &str| {
+            let mut connection = Connection::open(server, anonymous, deadline)?;
+            connection.identity(deadline + connection.connect_time())
+        };
         let ids: Vec<(&String, ClusterId)> = thread::scope(|scope| {
             let asked: Vec<_> = servers.iter().map(|server| scope.spawn(move || ask(server))).collect();
             let answers = asked.into_iter().map(|answer| answer.join().expect("asking does not panic"));

@@ -248,7 +248,7 @@ fn connect(
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     let mut connection = Connection::open(server, access, deadline).map_err(|error| failed(&error))?;
     // This call also completes the TLS handshake.
-    match connection.call(&["PING"], deadline).map_err(|error| failed(&error))? {
+    match connection.call(&["PING"], deadline + connection.connect_time()).map_err(|error| failed(&error))? {
         Reply::Error(error)
             if matches!(ErrorCode::of(&error), Some(ErrorCode::NoAuth | ErrorCode::NeedsTls)) =>
         {

@@ -3,7 +3,6 @@
 use std::{
     fs::{self, File},
     io::{self, Read, Write},
-    net::{TcpStream, ToSocketAddrs},
     path::{self, Path},
     time::Duration,
 };
@@ -14,6 +13,7 @@ use pontoon_cli_support::{
     remote::{access::Access, connection::DEAD_AFTER},
     terminal::{failure::Failure, output},
 };
+use pontoon_resp::connect::DIALER;
 
 use super::cluster::AdminClient;
 use crate::args::{ReadyArgs, SecretArgs};
@@ -66,11 +66,7 @@ fn check_server(address: &str) -> Result<(), Failure> {
 
 fn ask_readyz(address: &str) -> io::Result<String> {
     // On Linux, a connection to 0.0.0.0 reaches this machine.
-    let mut connected = Err(io::Error::other("no such host"));
-    for address in address.to_socket_addrs()? {
-        connected = connected.or_else(|_| TcpStream::connect_timeout(&address, DEAD_AFTER));
-    }
-    let mut stream = connected?;
+    let mut stream = DIALER.connect_blocking(address, DEAD_AFTER)?;
     stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
     stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n")?;
     io::read_to_string(stream.take(ANSWER_BYTES_MAX))

@@ -1,10 +1,6 @@
 //! `pontoon recover` and `inspect`, which work on the data directory of a stopped server.
 
-use std::{
-    net::{TcpStream, ToSocketAddrs},
-    thread,
-    time::Duration,
-};
+use std::{thread, time::Duration};
 
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use pontoon_archive::args::now_ms;
@@ -14,6 +10,7 @@ use pontoon_cli_support::terminal::{
     units::{HumanDuration, utc},
 };
 use pontoon_kv::{ApplyCursor, ClusterMode, ConfState, Members, NodeId};
+use pontoon_resp::connect::DIALER;
 use pontoon_server::GROUP;
 use pontoon_storage::{
     StoppedServer,
@@ -153,7 +150,9 @@ fn check_majority_is_gone(
     let dials: Vec<_> = others
         .map(|(_, member)| {
             let address = member.addresses.peer.clone();
-            thread::spawn(move || accepts_connections(&address).then_some(address))
+            thread::spawn(move || {
+                DIALER.connect_blocking(&address, CONNECT_TIMEOUT).is_ok().then_some(address)
+            })
         })
         .collect();
     let answering: Vec<String> =
@@ -181,9 +180,4 @@ fn check_majority_is_gone(
          the other servers first",
         answering.join(" and ")
     )))
-}
-
-fn accepts_connections(address: &str) -> bool {
-    let mut addresses = address.to_socket_addrs().into_iter().flatten();
-    addresses.any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok())
 }

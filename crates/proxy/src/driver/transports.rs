@@ -12,11 +12,10 @@ use bytes::BytesMut;
 use pontoon_clerk::{ClerkOptions, machine::Endpoint, transport};
 use pontoon_connection::protocol::{PROXY, VERSION};
 use pontoon_net::{Stream, Streams, Transport, multiplexer::Side};
-use pontoon_resp::encode_request;
+use pontoon_resp::{connect::DIALER, encode_request};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
-    net::TcpStream,
     sync::Notify,
     task::spawn_local,
     time::timeout,
@@ -102,7 +101,7 @@ impl TransportTask {
     }
 
     async fn connect(&self, options: &ClerkOptions) -> io::Result<Transport> {
-        let socket = TcpStream::connect(&self.server.address).await?;
+        let socket = DIALER.connect(&self.server.address, OPEN_TIMEOUT, OPEN_TIMEOUT).await?;
         let keepalive =
             TcpKeepalive::new().with_time(KEEPALIVE_TIME).with_interval(UNACKNOWLEDGED_TIMEOUT / 3);
         SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;

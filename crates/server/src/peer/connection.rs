@@ -9,17 +9,16 @@ use std::{
 
 use bytes::BytesMut;
 use pontoon_kv::NodeId;
-use pontoon_resp::Address;
+use pontoon_resp::{
+    Address,
+    connect::{DIALER, LOOKUP_TIMEOUT},
+};
 use pontoon_wire::{
     handshake::{Admission, Handshake, HandshakeError, Identity, Nonce, Peer, Purpose, Refusal, refusal},
     peer::{Decoder, Frame, FrameError},
 };
 use socket2::{SockRef, TcpKeepalive};
-use tokio::{
-    io::AsyncReadExt,
-    net::{TcpStream, lookup_host},
-    time::timeout,
-};
+use tokio::{io::AsyncReadExt, net::TcpStream, time::timeout};
 
 use super::{
     Context,
@@ -28,9 +27,6 @@ use super::{
     sink::Stopped,
 };
 
-/// Timeout for looking up a member's address. This leaves time for a second DNS query, which
-/// resolvers send if the first one isn't answered within 5 s.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for opening a TCP connection. The limit can be short, because members are close to
 /// each other, and failed attempts are soon repeated.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -181,7 +177,7 @@ impl Connection {
     }
 
     async fn attempt(address: &str, handshake: Handshake) -> Result<Connection, ConnectionError> {
-        let stream = connect(lookup_host(address)).await?;
+        let stream = connect(address).await?;
         set_options(&stream)?;
         let shaken = async { run_handshake(Channel::open(stream).await?, handshake).await };
         within(HANDSHAKE_TIMEOUT, "the handshake", shaken).await
@@ -189,7 +185,7 @@ impl Connection {
 
     /// Checks that something listens at this address.
     pub(super) async fn reaches(address: &str) -> Result<(), ConnectionError> {
-        connect(lookup_host(address)).await.map(drop)
+        connect(address).await.map(drop)
     }
 
     /// Authenticates a connection that the other side has opened.
@@ -296,12 +292,8 @@ pub(super) fn source_address(advertised: &str, source: IpAddr) -> Option<String>
     Some(SocketAddr::new(source.to_canonical(), port).to_string())
 }
 
-async fn connect(
-    lookup: impl Future<Output = io::Result<impl Iterator<Item = SocketAddr>>>,
-) -> Result<TcpStream, ConnectionError> {
-    let addresses = async { Ok(lookup.await?.collect::<Vec<_>>()) };
-    let addresses = within(LOOKUP_TIMEOUT, "looking up the address", addresses).await?;
-    within(CONNECT_TIMEOUT, "connecting", async { Ok(TcpStream::connect(&addresses[..]).await?) }).await
+async fn connect(address: &str) -> Result<TcpStream, ConnectionError> {
+    Ok(DIALER.connect(address, LOOKUP_TIMEOUT, CONNECT_TIMEOUT).await?)
 }
 
 fn set_options(stream: &TcpStream) -> io::Result<()> {
@@ -405,18 +397,6 @@ mod tests {
         assert_eq!(decrypted.await, [false; 2]);
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_slow_lookup_does_not_use_up_the_connect_timeout() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let lookup = async {
-            tokio::time::sleep(CONNECT_TIMEOUT * 3).await;
-            // While tokio's clock is paused, the connect timeout would expire immediately.
-            tokio::time::resume();
-            Ok([listener.local_addr()?].into_iter())
-        };
-        connect(lookup).await.expect("the listener is there");
-    }
-
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn a_connection_attempt_times_out_after_a_second() {
@@ -428,9 +408,9 @@ mod tests {
         listener.listen(0).expect("it is bound");
         let address = listener.local_addr().expect("it is bound").as_socket().expect("an IP address");
         let _queued = TcpStream::connect(address).await.expect("the queue has one place");
-        let error = connect(async { Ok([address].into_iter()) }).await.expect_err("the queue is full");
-        let second = Duration::from_secs(1);
-        assert!(matches!(error, ConnectionError::TimedOut { limit, .. } if limit == second), "{error}");
+        let error = connect(&address.to_string()).await.expect_err("the queue is full");
+        assert_eq!(error.to_string(), "connection attempt timed out");
+        assert_eq!(CONNECT_TIMEOUT, Duration::from_secs(1));
     }
 
     #[cfg(target_os = "linux")]
