@@ -4,7 +4,7 @@ use pontoon_resp::Reply;
 
 use crate::{
     shard_operations::{name, serve, start},
-    support::{Cluster, Connection, array, bulk, proxy::Proxy, run, text, tokens::clerk},
+    support::{Cluster, Connection, array, bulk, proxy::Proxy, run, text, tokens::clerk, wait_until},
 };
 
 const QUERY: [&str; 4] = ["FT.SEARCH", "shop", "@color:{red}", "NOCONTENT"];
@@ -124,4 +124,25 @@ async fn an_index_follows_its_pinned_database_to_another_shard() {
     client.ask("SELECT 1");
     assert_eq!(client.ask("FT._LIST"), array(&[]));
     assert!(client.error_of("FT.CREATE spread SCHEMA color TAG").contains("pinned database"));
+}
+
+#[test]
+fn the_doctor_names_only_the_indexes_that_its_user_may_see() {
+    let cluster = Cluster::start(1, &[]);
+    let mut admin = cluster.connect(1);
+    admin.ask("FT.CREATE payroll PREFIX 2 pay: bonus: SCHEMA amount NUMERIC");
+    admin.ask("HSET pay:1 amount much");
+    wait_until("the failure", || text(&admin.ask("PONTOON DOCTOR")).contains("payroll"));
+    for (rules, sees) in [
+        ("%R~pay:* ~bonus:*", true),
+        ("~* db=0", true),
+        ("~pay:*", false),
+        ("%W~*", false),
+        ("~* db=1", false),
+    ] {
+        assert_eq!(admin.ask(&format!("ACL SETUSER ann reset on >x +@all {rules}")), Reply::Ok);
+        let mut client = cluster.connect(1);
+        assert_eq!(client.ask("AUTH ann x"), Reply::Ok);
+        assert_eq!(text(&client.ask("PONTOON DOCTOR")).contains("payroll"), sees, "{rules}");
+    }
 }

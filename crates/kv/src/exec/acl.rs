@@ -243,6 +243,12 @@ impl User {
         Ok(())
     }
 
+    /// Whether `FT._LIST` would show the user an index on these key prefixes.
+    pub fn may_see_index(&self, database: Database, prefixes: &[Bytes]) -> bool {
+        self.databases.contains(database)
+            && prefixes.iter().all(|prefix| self.may_access_prefix(prefix, Access::READ, &mut 0))
+    }
+
     /// Whether a single pattern gives the user this access to every key that starts with `prefix`.
     /// Adds the number of character comparisons to `compared`.
     pub(crate) fn may_access_prefix(&self, prefix: &[u8], access: Access, compared: &mut u64) -> bool {

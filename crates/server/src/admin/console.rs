@@ -171,9 +171,10 @@ async fn route(
             cluster::session(service, &*user()?, sessions.has(&head.headers, browser))
         }
         "/api/overview" if is_get => {
-            require(&*user()?, &["pontoon", "doctor"])?;
+            let user = user()?;
+            require(&user, &["pontoon", "doctor"])?;
             let after_ms = head.uri.query().and_then(|query| query.strip_prefix("after=")?.parse().ok());
-            cluster::overview(service, after_ms).await
+            cluster::overview(service, &user, after_ms).await
         }
         "/api/slow" if is_get => {
             let user = user()?;

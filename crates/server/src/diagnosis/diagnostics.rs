@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use pontoon_admin::{Diagnosis, Health, SlowReport, from_reply, to_reply};
+use pontoon_kv::acl::User;
 use pontoon_resp::Reply;
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
@@ -119,7 +120,8 @@ impl Diagnostics {
     }
 
     /// Returns the cluster's health, and the problems that it and this server's history show.
-    pub(crate) async fn diagnose(&self) -> Diagnosis {
+    /// Indexes that `user` may not see are left out.
+    pub(crate) async fn diagnose(&self, user: &User) -> Diagnosis {
         let health = self.health().await;
         let server = self.settings.node.0;
         let frames = self.history.frames();
@@ -134,7 +136,7 @@ impl Diagnostics {
             members: &members,
             frames: &frames,
             databases: &status::databases(&self.core),
-            indexes: &self.core.status().indexes,
+            indexes: &self.core.status().indexes_of(user),
             vector_cache_bytes: pontoon_storage::StateOptions::for_memory(store_bytes).vector_cache_bytes(),
             backup_age_s: self.backup_age_s(),
             archive: archive.as_ref(),

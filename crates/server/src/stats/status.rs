@@ -5,7 +5,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_kv::{ClusterTime, Database, ExpiryStream, IndexSummary, Keyspace};
+use bytes::Bytes;
+use pontoon_kv::{ClusterTime, Database, ExpiryStream, IndexSummary, Keyspace, acl::User};
 use serde::Serialize;
 
 use crate::net::text::escape;
@@ -23,6 +24,9 @@ pub struct IndexStatus {
     /// `None` once the backfill is complete.
     pub(crate) backfill_percent: Option<u8>,
     pub(crate) is_corrupt: bool,
+    /// The keys that the index covers, which determine who may see it.
+    #[serde(skip)]
+    pub(crate) prefixes: Vec<Bytes>,
 }
 
 impl From<IndexSummary> for IndexStatus {
@@ -31,7 +35,18 @@ impl From<IndexSummary> for IndexStatus {
         let database = index.database.number();
         let name = escape(&index.name);
         let backfill_percent = index.progress.map(|share| (100.0 * share) as u8);
-        IndexStatus { database, name, documents, bytes, sketch_bytes, failures, backfill_percent, is_corrupt }
+        let prefixes = index.prefixes;
+        IndexStatus {
+            database,
+            name,
+            documents,
+            bytes,
+            sketch_bytes,
+            failures,
+            backfill_percent,
+            is_corrupt,
+            prefixes,
+        }
     }
 }
 
@@ -82,6 +97,15 @@ pub struct Status {
 }
 
 impl Status {
+    /// The search indexes that a user may see.
+    pub(crate) fn indexes_of(&self, user: &User) -> Vec<IndexStatus> {
+        let is_visible = |index: &&IndexStatus| {
+            let database = Database::all().find(|database| database.number() == index.database);
+            database.is_some_and(|database| user.may_see_index(database, &index.prefixes))
+        };
+        self.indexes.iter().filter(is_visible).cloned().collect()
+    }
+
     /// Delay of the core loop, or `None` if the loop hasn't run yet. A delay of several seconds
     /// means that this server has a bug or gets no CPU time.
     pub fn core_delay(&self) -> Option<Duration> {

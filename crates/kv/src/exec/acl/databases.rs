@@ -65,7 +65,7 @@ impl Databases {
         }
     }
 
-    fn contains(self, database: Database) -> bool {
+    pub(super) fn contains(self, database: Database) -> bool {
         self.0 & 1 << database.number() != 0
     }
 }

@@ -36,8 +36,8 @@ pub(super) fn session(service: &Service, user: &User, has_logged_in: bool) -> Js
 
 /// Returns the data for the overview page. Times are milliseconds since this server started, and
 /// `points` includes only the frames after `after_ms`.
-pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
-    let diagnosis = service.diagnostics.diagnose().await;
+pub(super) async fn overview(service: &Service, user: &User, after_ms: Option<u64>) -> Json {
+    let diagnosis = service.diagnostics.diagnose(user).await;
     let frames = service.diagnostics.history.frames();
     let ms = |time: Instant| (time - service.started).as_millis() as u64;
     let new = frames.iter().filter(|frame| after_ms.is_none_or(|after_ms| ms(frame.at) > after_ms));
@@ -62,7 +62,7 @@ pub(super) async fn overview(service: &Service, after_ms: Option<u64>) -> Json {
         "members": members(&diagnosis, &frames),
         "proxies": Proxy::routes(samples.map(|sample| (sample.server, &sample.proxies))),
         "databases": status::databases(&service.core),
-        "indexes": *service.core.status().indexes,
+        "indexes": service.core.status().indexes_of(user),
         "shards": shards(service),
         "points": new.map(|frame| point(frame, ms(frame.at))).collect::<Json>(),
         "events": events.collect::<Json>(),
