@@ -1,15 +1,19 @@
 //! A proxy that is replaced while a client sends long pipelines.
 
 use std::{
+    fs,
     net::TcpListener,
-    os::{fd::OwnedFd, unix::net::UnixStream},
+    os::{
+        fd::OwnedFd,
+        unix::{fs::PermissionsExt, net::UnixStream},
+    },
     process::{Command, Stdio},
 };
 
 use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, Connection, Process, bulk, free_port, proxy::Proxy};
+use crate::support::{Cluster, Connection, Process, bulk, free_port, proxy::Proxy, run};
 
 /// Stops a proxy in the middle of a pipeline. Returns a client that connected afterward.
 fn stop_amid_pipeline(proxy: &mut Process, mut client: Connection, port: u16) -> Connection {
@@ -63,4 +67,17 @@ fn a_new_proxy_takes_over_a_unix_socket() {
     assert!(old.stop().success());
     assert_eq!(new.address, path);
     UnixStream::connect(path).expect("the new proxy listens");
+}
+
+#[test]
+fn a_unix_socket_is_closed_to_other_users_by_default() {
+    let cluster = Cluster::stopped(1, 1, &[]);
+    let path = cluster.path("proxy.sock").display().to_string();
+    for (flags, mode) in [(&[][..], 0o660), (&["--socket-mode", "666", "--reuse-port"], 0o666)] {
+        let _proxy = Proxy::start(&cluster, &[&["--listen", &path], flags].concat());
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, mode);
+    }
+    for mode in ["888", "1777", "rw", ""] {
+        run(&["proxy", "--listen", &path, "--socket-mode", mode]).expect(1, &["octal"]);
+    }
 }

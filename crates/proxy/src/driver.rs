@@ -41,7 +41,7 @@ use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
 use self::{memory::Memory, transports::Transports};
-use crate::{PipelineLimits, RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
+use crate::{Admission, PipelineLimits, RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -75,6 +75,8 @@ pub struct Settings {
     pub is_lazy: bool,
     /// TLS for the clients of a TCP port, or `None` for plaintext.
     pub tls: Option<Arc<Acceptor>>,
+    /// When to serve a client that uses neither a loopback address nor a Unix socket.
+    pub remote_admission: Admission,
     /// How long the proxy keeps accepting clients after it's asked to stop, while `/readyz` fails.
     pub drain_delay: Duration,
 }
@@ -101,6 +103,7 @@ impl Settings {
             pipelines: PipelineLimits::default(),
             is_lazy: false,
             tls: None,
+            remote_admission: Admission::IfLoginRequired,
             drain_delay: Duration::ZERO,
         }
     }
@@ -208,7 +211,7 @@ impl Proxy {
             wakers: RefCell::default(),
             needed: Notify::new(),
         });
-        let served = LocalSet::new().block_on(&runtime, async {
+        LocalSet::new().block_on(&runtime, async {
             if let Some(port) = admin {
                 spawn_local(admin::serve(admin::register(port)?, proxy.clone()));
             }
@@ -218,10 +221,7 @@ impl Proxy {
                 sleep(proxy.settings.drain_delay).await;
             };
             Ok(proxy.clone().serve(register()?, stop).await)
-        });
-        // A lookup of a host name may hang.
-        runtime.shutdown_background();
-        served
+        })
     }
 
     async fn serve(

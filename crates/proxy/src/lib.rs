@@ -42,6 +42,6 @@ mod timing;
 
 pub use driver::{Listener, Proxy, Settings, Shutdown, bind_port};
 pub use pipelines::{ClientHandle, PipelineLimits, Pipelines, Sharing};
-pub use relay::{Buffers, Drain, LinkEnd, Links, Relay};
+pub use relay::{Admission, Buffers, Drain, LinkEnd, Links, Relay};
 pub use router::{Counts, Router, Woken};
 pub use sessions::RelayId;

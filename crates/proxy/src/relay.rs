@@ -18,6 +18,7 @@
 //! "The proxy's relay" in `ARCHITECTURE.md` lists the modules in the order of their dependencies.
 
 mod abandoned_writes;
+mod admission;
 mod client;
 mod context;
 mod drain;
@@ -49,7 +50,7 @@ use self::{
     request::{Kind, PendingRequest},
     steering::Steering,
 };
-pub use self::{client::Buffers, drain::Drain, link::LinkEnd};
+pub use self::{admission::Admission, client::Buffers, drain::Drain, link::LinkEnd};
 pub(crate) use self::{
     context::{Context, Identity},
     drain::DRAIN_TIME_MAX,
@@ -107,6 +108,13 @@ impl Relay {
             arrival: Arrival::default(),
             hangup: None,
         }
+    }
+
+    /// Like [`new`](Relay::new), for a client that may have to be refused.
+    pub fn admitting(id: RelayId, admission: Admission) -> Relay {
+        let mut relay = Relay::new(id);
+        relay.client.set_admission(admission);
+        relay
     }
 
     /// Processes the bytes that have arrived, and fills the buffers for the client and the servers.
@@ -286,6 +294,11 @@ impl Relay {
         self.client.login().is_done()
     }
 
+    /// Whether the client was refused because of its [`Admission`].
+    pub fn is_denied(&self) -> bool {
+        self.client.login().is_denied()
+    }
+
     /// Whether the driver should close the client connection after flushing its output.
     pub fn is_done(&self) -> bool {
         self.client.lifecycle().is_closing() && self.requests().next().is_none()
@@ -433,7 +446,7 @@ impl Relay {
 
     #[cold]
     fn review_login(&mut self, router: &Router) {
-        let needs_none = !router.has_password
+        let needs_none = !router.has_password && self.client.context().admission() == Admission::Always
             || self.lanes.iter().any(|lane| lane.link().is_ready() && !lane.link().is_anonymous());
         if needs_none || self.client.context().has_login() {
             self.client.login_mut().accept();
@@ -519,6 +532,7 @@ impl Relay {
         self.client.subscription_changes_mut().truncate(end);
         self.client.inbox_mut().truncate(end);
         self.give_up(env);
+        self.client.send_refusal();
     }
 
     /// Stops accepting requests and fails all pending ones.

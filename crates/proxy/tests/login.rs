@@ -1,6 +1,7 @@
 //! Clients that haven't logged in get little memory, no session, and no way to delay others.
 
 use pontoon_connection::protocol::{Notice, ReportedState};
+use pontoon_proxy::Admission;
 
 use crate::script::{NOTHING, Script};
 
@@ -96,4 +97,29 @@ fn a_reset_before_login_keeps_the_link() {
     script.reply(1, "+RESET");
     script.notify(1, Notice::State(ReportedState::default()));
     assert_eq!(script.send(1, "GET k"), ["a < GET k"]);
+}
+
+#[test]
+fn a_remote_client_is_denied_before_any_request_reaches_an_open_server() {
+    let mut script = Script::with(&["a:1"], None);
+    script.pass(100);
+    script.accept_remote(1, Admission::IfLoginRequired);
+    assert_eq!(script.send(1, "INCR n;GET n"), ["1 -> a"]);
+    assert_eq!(script.reply(1, "+OK"), ["1 < -DENIED", "1 is closed"]);
+    script.accept_remote(2, Admission::Never);
+    assert_eq!(script.send(2, "AUTH shop sesame"), ["2 < -DENIED", "2 is closed"]);
+    assert_eq!(script.sessions, 0);
+}
+
+#[test]
+fn a_denial_during_a_failover_does_not_hide_a_write_that_may_have_run() {
+    let mut script = Script::with_password();
+    script.accept_remote(1, Admission::IfLoginRequired);
+    arrive(&mut script, 1, "AUTH shop sesame");
+    accept_login(&mut script, 1);
+    let lines = [script.send(1, "INCR n"), script.pass(10)].concat();
+    assert_eq!(lines, ["a < WRITE 1 1 1 INCR n"]);
+    script.lose_link(1);
+    script.pass(100);
+    assert_eq!(script.reply(1, "+OK"), ["1 < -UNKNOWN", "1 < -DENIED", "1 is closed"]);
 }

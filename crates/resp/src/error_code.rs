@@ -57,6 +57,8 @@ codes! {
     WrongPass = "WRONGPASS",
     /// The user lacks a required permission.
     NoPerm = "NOPERM",
+    /// A proxy, or Redis in protected mode, refuses other machines and is closing this connection.
+    Denied = "DENIED",
 
     // The state of a server or a cluster.
     /// Not executed: the server couldn't reach a quorum in time.
@@ -124,8 +126,6 @@ codes! {
     // Only the source of a migration sends these.
     /// A slow script is running.
     Busy = "BUSY",
-    /// The server is in protected mode.
-    Denied = "DENIED",
     /// The replica has lost its master.
     NoMasterLink = "NOMASTERLINK",
 

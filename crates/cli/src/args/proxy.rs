@@ -35,6 +35,13 @@ pub struct ProxyArgs {
         default_value = "127.0.0.1:6379"
     )]
     pub listen: String,
+    /// Permissions of the Unix socket in --listen, in octal. Clients need write permission
+    #[arg(long, value_name = "MODE", env = "PONTOON_PROXY_SOCKET_MODE", default_value = "0660", value_parser = file_mode)]
+    pub socket_mode: u32,
+    /// Accept clients from other machines even if the cluster needs no password. Anyone who can
+    /// connect can then read and change the data
+    #[arg(long, env = "PONTOON_PROXY_INSECURE")]
+    pub insecure: bool,
     /// PEM file containing the certificate chain that the proxy presents to its clients. Clients on
     /// other machines must then use TLS
     #[arg(long, value_name = "FILE", env = "PONTOON_PROXY_LISTEN_CERT_FILE", requires = "listen_key_file")]
@@ -106,6 +113,11 @@ pub struct ProxyArgs {
     /// Stop when stdin closes, so that the proxy doesn't outlive its parent process
     #[arg(long, hide = true)]
     pub stop_on_stdin_eof: bool,
+}
+
+fn file_mode(text: &str) -> Result<u32, &'static str> {
+    let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
+    mode.ok_or("expected octal permissions, such as 0660")
 }
 
 impl ProxyArgs {

@@ -8,7 +8,7 @@ use pontoon_cli_support::terminal::{
     output,
 };
 use pontoon_net::tls::{Acceptor, TlsFiles};
-use pontoon_proxy::{Listener, PipelineLimits, Proxy, Settings, bind_port};
+use pontoon_proxy::{Admission, Listener, PipelineLimits, Proxy, Settings, bind_port};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
@@ -30,6 +30,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     let exposure = exposure(&args);
     let settings = Settings {
         tls: acceptor(&args)?,
+        remote_admission: remote_admission(&args),
         drain_delay: args.drain_time.0,
         request_timeout,
         splits_commands: args.split_commands,
@@ -43,7 +44,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     };
     let listener = match inherited_listener() {
         Ok(Some(listener)) => listener,
-        Ok(None) => bind(&args.listen, "--listen", args.reuse_port)?,
+        Ok(None) => bind(&args.listen, "--listen", args.reuse_port, args.socket_mode)?,
         Err(error) => {
             return Err(Failure::new(format_args!(
                 "cannot use the service manager's socket: {error}; give the socket unit one ListenStream, \
@@ -97,22 +98,35 @@ fn acceptor(args: &ProxyArgs) -> Result<Option<Arc<Acceptor>>, Failure> {
     Ok(Some(Arc::new(Acceptor::load(&files, FLAGS, None).map_err(Failure::new)?)))
 }
 
+/// Returns when the proxy serves other machines.
+fn remote_admission(args: &ProxyArgs) -> Admission {
+    if args.listen_ca_cert_file.is_some() {
+        Admission::Always
+    } else if args.client.tls_cert_file.is_some() {
+        Admission::Never
+    } else if args.insecure {
+        Admission::Always
+    } else {
+        Admission::IfLoginRequired
+    }
+}
+
 /// Returns the warning that applies if other machines can reach the proxy.
 fn exposure(args: &ProxyArgs) -> Option<&'static str> {
-    if args.listen_cert_file.is_none() {
-        Some("other machines can connect without TLS: set --listen-cert-file, or listen on a local address")
-    } else if args.client.tls_cert_file.is_some() && args.listen_ca_cert_file.is_none() {
+    if remote_admission(args) == Admission::Never {
         Some(
-            "clients without a certificate can reach the servers with the proxy's: set --listen-ca-cert-file",
+            "other machines will be refused, because they may not use --tls-cert-file: set --listen-ca-cert-file",
         )
+    } else if args.listen_cert_file.is_none() {
+        Some("other machines can connect without TLS: set --listen-cert-file, or listen on a local address")
     } else {
         None
     }
 }
 
 /// Opens the proxy's socket. An error names `flag`.
-pub fn bind(address: &str, flag: &str, reuses_port: bool) -> Result<Listener, Failure> {
-    Listener::bind(address, reuses_port).map_err(|error| unusable(address, flag, &error))
+pub fn bind(address: &str, flag: &str, reuses_port: bool, socket_mode: u32) -> Result<Listener, Failure> {
+    Listener::bind(address, reuses_port, socket_mode).map_err(|error| unusable(address, flag, &error))
 }
 
 /// Returns the listener inherited through socket activation, if any.

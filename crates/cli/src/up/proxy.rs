@@ -14,7 +14,7 @@ use crate::{
 
 /// Starts a proxy that ends with this process, and returns its address.
 pub fn start(plan: &Plan, port: Option<u16>) -> Result<SocketAddr, Failure> {
-    let listen = |port: u16| bind(&format!("127.0.0.1:{port}"), "--proxy-port", false);
+    let listen = |port: u16| bind(&format!("127.0.0.1:{port}"), "--proxy-port", false, 0);
     let listener = port.map_or_else(|| listen(plan.port(1) - 1).or_else(|_| listen(0)), listen)?;
     let address = listener.address().expect("a port has an address");
     let clerk = ClerkOptions {

@@ -28,7 +28,7 @@ use tokio::{
 use tracing::{debug, warn};
 
 use super::{Proxy, handshake::Incoming, links::LinkStreams, pipelines::PipelineClient};
-use crate::{Buffers, Drain, Relay, RelayId, relay::REQUEST_BYTES_MAX};
+use crate::{Admission, Buffers, Drain, Relay, RelayId, relay::REQUEST_BYTES_MAX};
 
 /// Size of a read into an empty buffer. Reads grow with the buffer.
 pub(super) const READ_BYTES: usize = 4 << 10;
@@ -65,7 +65,9 @@ impl Drop for Registered<'_> {
 
 /// Returns the task that serves a client until it leaves, or its relay ends.
 pub(super) fn serve(proxy: Rc<Proxy>, id: RelayId, incoming: Incoming) -> impl Future<Output = ()> {
-    let must_authenticate = proxy.router.borrow().has_password || proxy.settings.tls.is_some();
+    let must_authenticate = proxy.router.borrow().has_password
+        || proxy.settings.tls.is_some()
+        || incoming.admission(&proxy) != Admission::Always;
     let entry = must_authenticate.then(|| proxy.unauthenticated.enter());
     async move {
         let evicted = entry.as_ref().map(Unauthenticated::evicted);
@@ -85,15 +87,22 @@ pub(super) fn serve(proxy: Rc<Proxy>, id: RelayId, incoming: Incoming) -> impl F
 
 async fn run(proxy: &Rc<Proxy>, id: RelayId, entry: &RefCell<Option<Unauthenticated>>, incoming: Incoming) {
     let address = incoming.address();
+    let admission = incoming.admission(proxy);
     let Some((mut reader, mut writer, _certificate)) = incoming.open(proxy).await else { return };
     let interrupt = Arc::default();
-    let mut own = Registered::new(proxy, id, Relay::new(id), &interrupt).await;
+    let mut own = Registered::new(proxy, id, Relay::admitting(id, admission), &interrupt).await;
     if !relay_bytes(proxy, &mut own.relay, address, entry, interrupt, &mut reader, &mut writer).await {
         proxy.router.borrow_mut().counts.refused_clients += 1;
         return warn!(
             bytes = own.relay.bytes(),
             "memory limit reached, closing a large or stalled client: raise --memory-bytes, or read replies sooner"
         );
+    }
+    if own.relay.is_denied()
+        && let Some(address) = address
+        && proxy.refusal_log.allows("denied")
+    {
+        warn!(%address, error = admission.refusal().trim_matches(['-', '\r', '\n']), "refused a client");
     }
     drop(own);
     linger(reader, writer).await;

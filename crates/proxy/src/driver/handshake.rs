@@ -13,6 +13,7 @@ use tokio::{
 use tracing::warn;
 
 use super::{Proxy, client::linger};
+use crate::Admission;
 
 /// How long a draining proxy still waits for a handshake.
 const DRAIN_GRACE: Duration = Duration::from_secs(1);
@@ -24,25 +25,35 @@ const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A connection from which nothing has been read yet.
 pub(super) enum Incoming {
-    Tcp(TcpStream),
+    /// The socket and the client's address, which the socket forgets if the client resets it.
+    Tcp(TcpStream, SocketAddr),
     Unix(UnixStream),
 }
 
 type Opened = (Reader, Writer, Option<CertificateUse>);
 
 impl Incoming {
-    /// Returns the client's address, or `None` if it uses a Unix socket or has left.
+    /// Returns the client's address, or `None` if it uses a Unix socket.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         match self {
-            Incoming::Tcp(stream) => stream.peer_addr().ok(),
+            Incoming::Tcp(_, address) => Some(*address),
             Incoming::Unix(_) => None,
+        }
+    }
+
+    /// Returns when the client may be served. This machine's other addresses don't count as local,
+    /// because a container's port forwarder may connect from them.
+    pub(super) fn admission(&self, proxy: &Proxy) -> Admission {
+        match self.address() {
+            Some(address) if !address.ip().to_canonical().is_loopback() => proxy.settings.remote_admission,
+            _ => Admission::Always,
         }
     }
 
     /// Returns `None` if the client leaves or fails its handshake, or the proxy stops first.
     pub(super) async fn open(self, proxy: &Proxy) -> Option<Opened> {
         let stream = match self {
-            Incoming::Tcp(stream) => stream,
+            Incoming::Tcp(stream, _) => stream,
             Incoming::Unix(stream) => {
                 let (reader, writer) = stream.into_split();
                 return Some((Box::new(reader), Box::new(writer), None));

@@ -16,7 +16,7 @@ use std::{
     path::Path,
 };
 
-use socket2::{Domain, SockRef, Socket, Type};
+use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
 use super::handshake::Incoming;
@@ -42,16 +42,16 @@ pub(super) enum Acceptor {
 impl Listener {
     /// Listens on `host:port`, or on a Unix socket if the address contains a slash.
     ///
-    /// Anyone with access to a Unix socket's directory may connect, and a stale socket file is
+    /// A Unix socket gets the permissions in `socket_mode`, and a stale socket file is
     /// replaced. With `reuses_port`, a TCP port is shared with the same user's other listeners, and
     /// a Unix socket is replaced even if it is in use.
     ///
     /// # Errors
     ///
     /// Fails if the address is malformed or in use, or if permission is denied.
-    pub fn bind(address: &str, reuses_port: bool) -> io::Result<Listener> {
+    pub fn bind(address: &str, reuses_port: bool, socket_mode: u32) -> io::Result<Listener> {
         Ok(Listener(match address.contains('/') {
-            true => bind_path(Path::new(address), reuses_port)?.into(),
+            true => bind_path(Path::new(address), reuses_port, socket_mode)?,
             false => bind_port(address, reuses_port)?.into(),
         }))
     }
@@ -98,7 +98,10 @@ impl Acceptor {
 
     pub(super) async fn accept(&self) -> io::Result<Incoming> {
         Ok(match self {
-            Acceptor::Tcp(listener) => Incoming::Tcp(listener.accept().await?.0),
+            Acceptor::Tcp(listener) => {
+                let (socket, address) = listener.accept().await?;
+                Incoming::Tcp(socket, address)
+            }
             Acceptor::Unix(listener) => Incoming::Unix(listener.accept().await?.0),
             Acceptor::Single(socket) => match socket.take() {
                 Some(socket) => Incoming::Unix(socket),
@@ -112,12 +115,17 @@ impl Acceptor {
     pub(super) fn close(self) -> Vec<Incoming> {
         // The runtime may not know of the latest ones yet.
         let accept = |listener: SockRef<'_>| {
-            let (socket, _) = listener.accept().ok()?;
-            socket.set_nonblocking(true).ok().map(|()| socket)
+            let (socket, address) = listener.accept().ok()?;
+            socket.set_nonblocking(true).ok().map(|()| (socket, address))
         };
         let next = || match &self {
-            Acceptor::Tcp(own) => TcpStream::from_std(accept(own.into())?.into()).ok().map(Incoming::Tcp),
-            Acceptor::Unix(own) => UnixStream::from_std(accept(own.into())?.into()).ok().map(Incoming::Unix),
+            Acceptor::Tcp(own) => {
+                let (socket, address) = accept(own.into())?;
+                Some(Incoming::Tcp(TcpStream::from_std(socket.into()).ok()?, address.as_socket()?))
+            }
+            Acceptor::Unix(own) => {
+                UnixStream::from_std(accept(own.into())?.0.into()).ok().map(Incoming::Unix)
+            }
             Acceptor::Single(socket) => socket.take().map(Incoming::Unix),
         };
         iter::from_fn(next).take(BACKLOG.into()).collect()
@@ -146,19 +154,22 @@ pub fn bind_port(address: &str, reuses_port: bool) -> io::Result<net::TcpListene
     bound
 }
 
-fn bind_path(path: &Path, replaces: bool) -> io::Result<unix::net::UnixListener> {
+fn bind_path(path: &Path, replaces: bool, mode: u32) -> io::Result<Socket> {
     let is_refused = |error: io::Error| error.kind() == io::ErrorKind::ConnectionRefused;
     if path.metadata().is_ok_and(|file| file.file_type().is_socket()) {
         if replaces {
             let new = format!("{}{NEW}", path.display());
-            let listener = bind_path(Path::new(&new), false)?;
+            let listener = bind_path(Path::new(&new), false, mode)?;
             return fs::rename(new, path).map(|()| listener);
         }
         if unix::net::UnixStream::connect(path).is_err_and(is_refused) {
             fs::remove_file(path)?;
         }
     }
-    let listener = unix::net::UnixListener::bind(path)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
-    Ok(listener)
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.bind(&SockAddr::unix(path)?)?;
+    // Nobody can connect before `listen`, whatever the umask allows.
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
+    socket.listen(BACKLOG.into())?;
+    Ok(socket)
 }

@@ -157,7 +157,9 @@ impl Pipeline {
                 }
                 self.close(clients, env.now);
             }
-            Received::Reply(_) | Received::Notice(_) | Received::Broken => self.close(clients, env.now),
+            Received::Reply(_) | Received::Notice(_) | Received::Broken | Received::Denied => {
+                self.close(clients, env.now)
+            }
         }
     }
 

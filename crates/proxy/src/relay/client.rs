@@ -39,6 +39,7 @@ pub(super) use self::{
     subscription_changes::Change,
 };
 use super::{
+    admission::Admission,
     context::Context,
     env::Env,
     frames::{INVALIDATE_ALL, INVALIDATE_ALL_MESSAGE, NO_AUTH, QUEUED, is_error, joined},
@@ -180,6 +181,29 @@ impl Client {
 
     pub(super) fn sharing(&self) -> &Eligibility {
         &self.sharing
+    }
+}
+
+// Admission.
+impl Client {
+    pub(super) fn set_admission(&mut self, admission: Admission) {
+        self.context.set_admission(admission);
+        if admission == Admission::Never {
+            self.deny();
+        }
+    }
+
+    /// Asks the relay to close the connection, and to [tell the client why](Self::send_refusal).
+    pub(super) fn deny(&mut self) {
+        self.login.deny();
+        self.lifecycle.abort();
+    }
+
+    /// Sends a denied client its error, after the replies to all requests that may have run.
+    pub(super) fn send_refusal(&mut self) {
+        if self.login.is_denied() {
+            self.pass_messages(self.context.admission().refusal().as_bytes());
+        }
     }
 }
 

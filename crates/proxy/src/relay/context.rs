@@ -20,6 +20,7 @@ use pontoon_resp::{
 };
 
 use super::{
+    admission::Admission,
     frames::QUEUED,
     words::{self, hello_version, is_tracking, is_word, redirect_at, slot_of},
 };
@@ -30,6 +31,7 @@ use crate::{logins::LoginDigest, router::Route, sessions::RelayId};
 #[derive(Debug, Default)]
 pub(crate) struct Context {
     relay: RelayId,
+    admission: Admission,
     login: Vec<Bytes>,
     requests: Vec<Vec<Bytes>>,
     database: u8,
@@ -82,6 +84,14 @@ impl Context {
     /// The relay, or the shared pipeline, that owns this context.
     pub(crate) fn relay(&self) -> RelayId {
         self.relay
+    }
+
+    pub(super) fn admission(&self) -> Admission {
+        self.admission
+    }
+
+    pub(super) fn set_admission(&mut self, admission: Admission) {
+        self.admission = admission;
     }
 
     pub(crate) fn database(&self) -> u8 {

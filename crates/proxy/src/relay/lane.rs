@@ -350,6 +350,10 @@ impl Lane {
                 Received::Unrestorable if self.needs_link(client) => self.abort(client, env.now),
                 // The client may never use this shard.
                 Received::Unrestorable => self.drop_link(client, env.now),
+                Received::Denied => {
+                    self.drop_link(client, env.now);
+                    client.deny();
+                }
             }
             self.pass_proxy_replies(client, env);
         }

@@ -14,7 +14,7 @@ use pontoon_connection::protocol::{
 use pontoon_kv::NodeId;
 use pontoon_resp::{FrameParser, cluster::ShardId, encode_request};
 
-use super::{context::Context, env::Env};
+use super::{admission::Admission, context::Context, env::Env};
 use crate::{
     router::{LinkLocation, ReplyCount, Route, RouteId},
     timing::OPEN_TIMEOUT,
@@ -63,6 +63,8 @@ pub(crate) enum Received {
     /// The client's credentials or permissions are no longer valid, or it has missed messages. A
     /// server would disconnect it too.
     Unrestorable,
+    /// The server would serve the client without a login, which its [`Admission`] forbids.
+    Denied,
 }
 
 /// Replies to the first request, and the pushes behind them, that are waiting for the server's
@@ -114,6 +116,7 @@ struct Stream {
     is_restored: bool,
     /// Whether the link needed a login when it was opened.
     is_anonymous: bool,
+    admission: Admission,
     /// The server that has accepted the link, if it has named itself.
     member: Option<NodeId>,
     /// Number of answers to skip, because their requests have been sent again.
@@ -160,7 +163,7 @@ impl Link {
             &env.router.secret,
         ];
         encode_request(&begin, &mut self.to_server);
-        let stream = Stream::new(id, route, self.failures(), env.now);
+        let stream = Stream::new(id, route, context.admission(), self.failures(), env.now);
         self.state = State::Opening { stream, timeout_at: env.now + OPEN_TIMEOUT, requests: 0 };
         true
     }
@@ -348,7 +351,11 @@ impl Link {
                     stream.is_anonymous = greeting.is_anonymous;
                     stream.member = greeting.member;
                     env.router.logins.are_required = stream.is_anonymous;
+                    let is_admitted = stream.is_anonymous || stream.admission == Admission::Always;
                     self.report(Ok(()), env);
+                    if !is_admitted {
+                        return Received::Denied;
+                    }
                 }
                 if self.state.on_restored() { Received::Restored } else { Received::Accepted }
             }
@@ -500,7 +507,7 @@ impl State {
 }
 
 impl Stream {
-    fn new(id: u64, route: &Route, failures: u32, now: Duration) -> Stream {
+    fn new(id: u64, route: &Route, admission: Admission, failures: u32, now: Duration) -> Stream {
         Stream {
             id,
             route: route.id,
@@ -509,6 +516,7 @@ impl Stream {
             failures,
             is_restored: false,
             is_anonymous: false,
+            admission,
             member: None,
             ignored: 0,
             stays_until: now,

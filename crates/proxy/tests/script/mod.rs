@@ -20,7 +20,7 @@ use pontoon_clerk::{
 use pontoon_connection::protocol::{
     Announcement, ApplyState, Condition, Control, Notice, ReportedState, Role, Status,
 };
-use pontoon_proxy::{LinkEnd, Relay, RelayId, Router, Settings, Woken};
+use pontoon_proxy::{Admission, LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{
     FrameParser, Parsed, RequestLimits, RequestParser,
     cluster::{ShardId, Shards, Slot, SlotRange},
@@ -182,6 +182,11 @@ impl Script {
         assert_eq!(self.send(client, "GET first"), [format!("{client} -> a")]);
         assert_eq!(self.reply(client, "+OK"), ["a < GET first"]);
         assert_eq!(self.reply(client, ":0"), [format!("{client} < :0")]);
+    }
+
+    /// Adds a client from another machine.
+    pub fn accept_remote(&mut self, client: u64, admission: Admission) {
+        self.relays.insert(client, (Relay::admitting(RelayId(client), admission), BTreeSet::new()));
     }
 
     /// Connects a client and enables cache tracking.

@@ -39,6 +39,8 @@ enum State {
     Probed,
     /// The client has logged in, or doesn't need to.
     Done,
+    /// The proxy refuses the client, whatever its login.
+    Denied,
 }
 
 impl Login {
@@ -57,7 +59,18 @@ impl Login {
 
     /// Records that the client has logged in, or doesn't need to.
     pub(crate) fn accept(&mut self) {
-        self.state = State::Done;
+        if !self.is_denied() {
+            self.state = State::Done;
+        }
+    }
+
+    /// Whether the proxy refuses the client.
+    pub(crate) fn is_denied(&self) -> bool {
+        self.state == State::Denied
+    }
+
+    pub(super) fn deny(&mut self) {
+        self.state = State::Denied;
     }
 
     /// Remembers the user's name if `request` is a login, and `reply` refuses its credentials.

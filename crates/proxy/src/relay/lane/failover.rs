@@ -172,7 +172,9 @@ impl Failover {
                 // The takeover empties the whole cache.
                 Some(Received::Accepted | Received::Notice(Notice::Invalidation(_))) => {}
                 Some(Received::Restored) => break,
-                Some(Received::Unrestorable) => return Some(Handover::Failed { stay_until: Duration::MAX }),
+                Some(Received::Unrestorable | Received::Denied) => {
+                    return Some(Handover::Failed { stay_until: Duration::MAX });
+                }
                 None if is_opening => {
                     state.successor = Some(successor);
                     return None;
