@@ -1,6 +1,7 @@
 //! Lists, downloads and verifies the objects in one shard's archive.
 
 mod listing;
+mod users;
 
 use std::{
     collections::BTreeSet,

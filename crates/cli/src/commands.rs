@@ -18,6 +18,7 @@ pub mod pins;
 pub mod proxy;
 pub mod recover;
 pub mod reference;
+mod restored_users;
 pub mod serve;
 pub mod settings;
 pub mod shard_backups;

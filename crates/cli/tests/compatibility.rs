@@ -92,7 +92,7 @@ fn verify(names: &[&str], sample: &Path) {
 fn check_restores(sample: &Path, level: u32) {
     verify(&["backup", "archive"], sample);
     for source in ["backup", "archive"] {
-        tool(&format!("restore {source} --data from-{source}"), sample).expect(0, &[]);
+        tool(&format!("restore {source} --keep-users --data from-{source}"), sample).expect(0, &[]);
         check_replies(sample, &format!("from-{source}"), level);
     }
 }
@@ -150,7 +150,7 @@ fn shards_of_all_frozen_levels_are_readable() {
             "verify data/shard-8192",
             "verify backup",
             "verify archive --identity-file key --max-age 36500d",
-            "restore backup --data restored",
+            "restore backup --keep-users --data restored",
             "restore archive --identity-file key --data replayed",
         ] {
             tool(line, directory.path()).expect(0, &[]);
@@ -196,7 +196,7 @@ fn a_migration_reports_an_acknowledged_write_that_it_refuses() {
         let server = SingleServer::start(&sample.join(data), &[]);
         assert_eq!(server.call(&["JSON.GET", "flat", "$.a[0:2]"]), bulk("[8,7]"));
     }
-    tool("restore backup --data whole", sample).expect(0, &[]);
+    tool("restore backup --keep-users --data whole", sample).expect(0, &[]);
     assert_eq!(check_replies(sample, "whole", 2).call(&["JSON.GET", "flat", "$.a[0:2]"]), bulk("[8,207]"));
 }
 
@@ -222,7 +222,7 @@ fn data_of_earlier_builds_opens_whole_or_is_refused_with_advice() {
         }
         expect_advice(tool("verify archive --max-age 36500d", sample));
         expect_advice(tool("restore archive --data replayed", sample));
-        let restored = tool("restore backup --data restored", sample);
+        let restored = tool("restore backup --keep-users --data restored", sample);
         if has_usable_backup {
             restored.expect(0, &[]);
             check_replies(sample, "restored", 2);

@@ -50,6 +50,7 @@ mod proxy_tls;
 mod reads;
 mod redis_comparison;
 mod refusals;
+mod restored_users;
 mod search;
 mod service_manager;
 mod sessions;

@@ -148,7 +148,15 @@ fn a_restored_cluster_has_the_users_of_its_shard_0() {
     cluster.run_at(1, &["backup", name(&cluster.path("new"))]).expect(0, &[]);
     for (lower, upper) in [("old", "new"), ("new", "old")] {
         let data = ["lower", "upper"].map(|half| cluster.path(&format!("{lower}-{half}")));
-        let first = run(&["restore", name(&cluster.path(lower)), "--data", name(&data[0]), "--shard", "0"]);
+        let first = run(&[
+            "restore",
+            name(&cluster.path(lower)),
+            "--data",
+            name(&data[0]),
+            "--shard",
+            "0",
+            "--keep-users",
+        ]);
         let id = word_after(&first, "--new-id");
         run(&[
             "restore",
@@ -159,6 +167,7 @@ fn a_restored_cluster_has_the_users_of_its_shard_0() {
             "8192",
             "--new-id",
             &id,
+            "--keep-users",
         ])
         .expect(0, &[]);
         let servers = data.map(|data| serve(&data));

@@ -93,7 +93,7 @@ pub use exec::{
 };
 pub use ids::{ClusterId, ClusterTime, Database, DirectoryId, GroupId, Index, NodeId, Seq, SessionId, Term};
 pub use machine::{
-    BATCH_BYTES_MAX, Machine,
+    AdminState, BATCH_BYTES_MAX, Machine,
     applying::{ApplyCursor, ProposalId, applying},
     archive::{ArchiveRecord, Entries},
     consistency,

@@ -1,5 +1,6 @@
 //! State machine: applies the log's committed entries to a store.
 
+mod admin_state;
 pub(crate) mod applying;
 pub(crate) mod archive;
 pub mod consistency;
@@ -25,7 +26,10 @@ use std::{mem, sync::Arc};
 use pontoon_resp::cluster::Moved;
 
 pub(crate) use self::entry_applier::{EntryApplier, execute};
-pub use self::new_cluster::{members_after, shard_of};
+pub use self::{
+    admin_state::AdminState,
+    new_cluster::{members_after, shard_of},
+};
 use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
     Applied, Audit, ClusterTime, Command, Corruption, CostlyFailure, Database, Entry, Levels, Limit, Limits,

@@ -12,8 +12,8 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{
-    Applied, ClusterId, DecodeError, EARLIER_BUILD_ADVICE, Findings, GroupId, Levels, Reader, SnapshotError,
-    SnapshotReader, StoreError,
+    AdminState, Applied, ClusterId, DecodeError, EARLIER_BUILD_ADVICE, Findings, GroupId, Levels, MemStore,
+    Reader, SnapshotError, SnapshotReader, StoreError,
     snapshot::{FRAME_BYTES, Part, block_len},
 };
 use pontoon_resp::cluster::{Slot, SlotRange};
@@ -243,6 +243,19 @@ impl<R: Read> BackupReader<R> {
             Part::Header(_) | Part::End if self.input.read(&mut [0])? > 0 => Err(Error::Trailing),
             Part::Header(_) | Part::End => Ok(None),
         }
+    }
+
+    /// Reads the rest of the backup, and keeps only its administrative records, such as the users.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`next_pairs`](Self::next_pairs) fails, or one of those records is corrupt.
+    pub fn into_admin_state(mut self) -> Result<AdminState, Error> {
+        let mut records = Vec::new();
+        while let Some(pairs) = self.next_pairs()? {
+            records.extend(pairs.into_iter().filter(|(key, _)| AdminState::includes(key)));
+        }
+        Ok(AdminState::open(Levels::KNOWN, &MemStore::from_pairs(records)?, &self.applied)?)
     }
 
     /// Returns the state hash, as reported by `DEBUG DIGEST`. Only valid once all pairs have been

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{
     Applied, CallId, Change, ClockMode, ClockState, ClusterId, ClusterTime, DirectoryId, Entry, Findings,
-    GroupId, Index, Levels, Machine, Migration, NodeId, Proposal, Proposals, StoreError,
+    GroupId, Index, Levels, Machine, Migration, NodeId, Proposal, Proposals, StoreError, acl::Users,
 };
 use pontoon_replica::{HardState, Persist};
 use pontoon_resp::cluster::{Pins, SlotRange};
@@ -106,6 +106,12 @@ pub enum Error {
     /// The supplied pins differ from those in the data.
     #[error("nothing was done, because the pins in this data can no longer change: omit --pins")]
     OtherPins,
+    /// The restored state can't have the supplied users, for this reason.
+    #[error(
+        "nothing was restored, because the users from --users-from don't fit: {0}. Use --keep-users, and \
+         correct the users before clients can connect"
+    )]
+    OtherUsers(&'static str),
     /// Reading, applying or flushing the data failed.
     #[error("the data cannot be copied: {0}")]
     Store(#[from] StoreError),
@@ -213,6 +219,15 @@ impl Restoring {
         let data = Proposals::encode(&[Proposal::Admin { call, change: Change::SetClock(state) }]);
         self.machine.apply(&[Entry { index: Index(index.0 + 1), term, clock, data }])?;
         Ok(())
+    }
+
+    /// Replaces the restored users.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the state can't have these users, or can't be written.
+    pub fn replace_users(&mut self, users: &Users) -> Result<(), Error> {
+        self.machine.replace_users(users)?.map_err(Error::OtherUsers)
     }
 
     /// Checks every record in the restored state.

@@ -13,8 +13,9 @@ use std::{
 };
 
 use pontoon_kv::{
-    Applied, Change, ClockState, ConfState, Entry, FeatureLevel, Findings, GroupId, Index, Levels, MemStore,
-    Members, Proposal, ProposalId, Proposals, Reader, Revisions, StoreError, Term,
+    AdminState, Applied, Change, ClockState, ConfState, Entry, FeatureLevel, Findings, GroupId, Index,
+    Levels, MemStore, Members, Proposal, ProposalId, Proposals, Reader, Revisions, StoreError, Term,
+    acl::Users,
 };
 use tempfile::TempDir;
 
@@ -218,6 +219,17 @@ impl StoppedServer {
     /// Returns an error if the member records or the entries after them can't be read.
     pub fn members(&self) -> Result<(ConfState, Arc<Members>), Error> {
         Ok(pontoon_kv::members_after(Levels::KNOWN, &*self.state, &self.applied, self.unapplied())?)
+    }
+
+    /// Returns the users after the last entry.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the user records or the entries after them can't be read.
+    pub fn users(&self) -> Result<Arc<Users>, Error> {
+        let mut state = AdminState::open(Levels::KNOWN, &*self.state, &self.applied)?;
+        state.apply(self.unapplied())?;
+        Ok(state.machine().users().clone())
     }
 
     /// Returns the revisions that have executed the log, which ends at feature level `level`.

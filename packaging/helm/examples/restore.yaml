@@ -25,7 +25,9 @@ spec:
       containers:
         - name: restore
           image: localhost/pontoon:0.3.0
-          args: [restore, /backups/NAME.backup, --data, /data]
+          # `--keep-users` brings back any passwords that were revoked after this backup. To avoid that,
+          # replace it with `--users-from, /backups/NEWER.backup`.
+          args: [restore, /backups/NAME.backup, --keep-users, --data, /data]
           securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           volumeMounts:
             - { name: data, mountPath: /data }

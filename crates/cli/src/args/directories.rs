@@ -89,9 +89,13 @@ restore. If you restore several shards, reconnect them with `pontoon meet`.
 The restored data is verified. If any keys are corrupt, the command lists them and restores nothing \
 unless you pass --accept-corruption.
 
+Old passwords may have been revoked, and the newest may be an intruder's. So if a backup has \
+passwords, or an archive's users changed after the restore point, the command lists the users and \
+restores nothing unless you pass --keep-users or --users-from.
+
 Examples:
-  pontoon restore monday.backup --data /var/lib/pontoon
-  ssh vault cat monday.backup | pontoon restore - --data /var/lib/pontoon
+  pontoon restore monday.backup --users-from /mnt/old --data /var/lib/pontoon
+  ssh vault cat monday.backup | pontoon restore - --keep-users --data restored
   pontoon restore s3://backups/orders --data /var/lib/pontoon
   pontoon restore s3://backups/orders --before-entry 81234 --data /var/lib/pontoon
 
@@ -125,6 +129,14 @@ pub struct RestoreArgs {
     /// has since passed expire immediately
     #[arg(long)]
     pub keep_ttls: bool,
+    /// Restore the users and passwords as they were at the restore point, even if some have been
+    /// revoked since
+    #[arg(long)]
+    pub keep_users: bool,
+    /// Take the users and passwords from a stopped server's data directory, a backup, or the end of
+    /// an archive
+    #[arg(long, value_name = "DIR|FILE|URL", value_parser = location(), conflicts_with_all = ["keep_users", "slots"])]
+    pub users_from: Option<Location>,
     #[command(flatten)]
     pub target: TargetArgs,
     #[command(flatten)]

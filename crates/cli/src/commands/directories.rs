@@ -1,17 +1,19 @@
 //! Offline commands for backups and data directories: `init`, `verify` and `restore`.
 
 use std::{
+    cell::LazyCell,
     collections::BTreeMap,
     env,
     fs::File,
     io::{self, IsTerminal, Read, Write},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use pontoon_admin::name_all;
 use pontoon_archive::{
     archive::{Archive, clusters},
-    args::now_ms,
+    args::{ReadArgs, now_ms},
     selection::{Scope, Selection},
     store::{Location, Scratch, Store},
 };
@@ -24,7 +26,7 @@ use pontoon_cli_support::{
         units::{ByteSize, utc},
     },
 };
-use pontoon_kv::{Findings, Members, NodeId};
+use pontoon_kv::{Findings, Members, NodeId, acl::Users};
 use pontoon_resp::cluster::{ShardId, SlotRange};
 use pontoon_server::GROUP;
 use pontoon_storage::{
@@ -33,7 +35,7 @@ use pontoon_storage::{
     new_cluster::{self, InitialMember, Restoring},
 };
 
-use super::shard_backups;
+use super::{restored_users::UserSource, shard_backups};
 use crate::args::{InitArgs, RestoreArgs, VerifyArgs};
 
 /// A restored cluster often runs next to the old one, to undo a mistake.
@@ -220,27 +222,70 @@ pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
     };
     // The shard of a single backup is unknown until the backup is read.
     let any = &[ShardId::default()];
+    let has_target = args.target.until.is_some() || !args.target.before_entry.is_empty();
+    let chosen = match &args.users_from {
+        Some(other) => Some(UserSource::Other(read_users(other, &args.read)?)),
+        None if args.slots.is_some() => Some(UserSource::Cluster),
+        None => args.keep_users.then_some(UserSource::Restored),
+    };
+    let users = chosen.as_ref().unwrap_or(&UserSource::Backup);
     match Source::at(location, &*store)? {
         Source::Archive => {
-            let selection = Selection::new(Archive::open(location, &args.read, GROUP)?, &args.target)?;
+            let archives = Archive::open(location, &args.read, GROUP)?;
+            let owner = archives[0].clone();
+            let users = match chosen {
+                Some(chosen) => chosen,
+                None if !has_target && args.read.timeline.is_empty() => UserSource::Restored,
+                None => UserSource::RestorePoint(LazyCell::new(Box::new(move || owner.newest_users()))),
+            };
+            let selection = Selection::new(archives, &args.target)?;
             let scope = if args.shard.is_some() { Scope::One } else { Scope::All };
-            restore_shards(&selection.shards(), &args, |shard, data| selection.load(shard, scope, data))
+            restore_shards(&selection.shards(), &args, &users, |shard, data| {
+                selection.load(shard, scope, data)
+            })
         }
-        _ if args.target.until.is_some() || !args.target.before_entry.is_empty() => {
-            Err(location.unusable("it isn't an archive, so omit --until and --before-entry"))
-        }
+        _ if has_target => Err(location.unusable("it isn't an archive, so omit --until and --before-entry")),
         Source::Shards(files) => {
-            restore_shards(&files.keys().copied().collect::<Vec<_>>(), &args, |shard, data| {
+            restore_shards(&files.keys().copied().collect::<Vec<_>>(), &args, users, |shard, data| {
                 from_file(files.get(&shard).ok_or_else(|| lacks_shard(location, shard))?, data)
             })
         }
-        Source::Object(bytes) => restore_shards(any, &args, |_, data| {
+        Source::Object(bytes) => restore_shards(any, &args, users, |_, data| {
             load_backup(store.get("", bytes), Some(bytes), location, data)
         }),
-        Source::Path(path) if path.as_os_str() == "-" => {
-            restore_shards(any, &args, |_, data| load_backup(Ok(io::stdin().lock()), None, location, data))
+        Source::Path(path) if path.as_os_str() == "-" => restore_shards(any, &args, users, |_, data| {
+            load_backup(Ok(io::stdin().lock()), None, location, data)
+        }),
+        Source::Path(path) => restore_shards(any, &args, users, |_, data| from_file(path, data)),
+    }
+}
+
+/// Reads the newest users at the location of `--users-from`.
+fn read_users(location: &Location, read: &ReadArgs) -> Result<Arc<Users>, Failure> {
+    let from_backup = |input: io::Result<Box<dyn Read + '_>>| {
+        let read = || -> Result<_, backup::Error> {
+            BackupReader::new(io::BufReader::with_capacity(1 << 20, input?), GROUP)?.into_admin_state()
+        };
+        let state = read().map_err(|error| location.unusable(error))?;
+        Ok(state.machine().users().clone())
+    };
+    let from_file = |path: &Path| from_backup(File::open(path).map(|file| Box::new(file) as _));
+    let store = location.open()?;
+    match Source::at(location, &*store)? {
+        Source::Archive => {
+            // `--cluster-id` may be meant for the archive that is being restored.
+            let found = clusters(&*store).map_err(|error| location.unusable(error))?;
+            let cluster_id = read.cluster_id.filter(|id| found.contains(id));
+            let read =
+                ReadArgs { cluster_id, timeline: Vec::new(), identity_file: read.identity_file.clone() };
+            Archive::open(location, &read, GROUP)?[0].newest_users()
         }
-        Source::Path(path) => restore_shards(any, &args, |_, data| from_file(path, data)),
+        Source::Shards(files) => from_file(&files[&ShardId::OWNER]),
+        Source::Object(bytes) => from_backup(store.get("", bytes)),
+        Source::Path(path) if path.is_dir() => StoppedServer::open(path, GROUP)
+            .and_then(|server| server.users())
+            .map_err(|error| location.unusable(error)),
+        Source::Path(path) => from_file(path),
     }
 }
 
@@ -248,6 +293,7 @@ pub fn restore(args: RestoreArgs) -> Result<(), Failure> {
 fn restore_shards(
     all: &[ShardId],
     args: &RestoreArgs,
+    users: &UserSource,
     load: impl Fn(ShardId, &Path) -> Result<(Restoring, String), Failure>,
 ) -> Result<(), Failure> {
     let mut loaded = Vec::new();
@@ -266,6 +312,10 @@ fn restore_shards(
         if args.new_id.is_some() && args.new_id == members.cluster.id && args.slots.is_none() {
             return Err(may_have_split(slots));
         }
+        let sentence = match users.apply(&mut restoring)? {
+            Some(report) => format!("{sentence}\n{report}"),
+            None => sentence,
+        };
         loaded.push((restoring, sentence, data));
     }
     let mut id = args.new_id;

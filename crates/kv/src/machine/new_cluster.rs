@@ -2,19 +2,15 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use pontoon_resp::cluster::{Pins, SlotRange};
 
-use super::{Machine, entry_applier::unreadable};
+use super::{AdminState, Machine};
 use crate::{
-    Applied, ClusterId, ClusterRecord, ConfState, Entry, Levels, MemStore, Members, NodeId, Proposal,
-    Proposals, Reader, Store, StoreError,
+    Applied, ClusterId, ClusterRecord, ConfState, Entry, Levels, Members, NodeId, Reader, Store, StoreError,
     codec::Encoding,
-    data::{overlay::Overlay, reaper, slots::Placement, subscriptions::SubscribingServers},
-    store::layout::{
-        APPLIED_KEY, CLUSTER, CONSISTENCY, FORMER_MEMBERS, IMPORT, LATEST_CALLS, MEMBER, SETTING, SHARD,
-        SLOTS, SPLIT, SYSTEM,
-    },
+    data::{metadata::USERS, overlay::Overlay, reaper, slots::Placement, subscriptions::SubscribingServers},
+    exec::acl::Users,
+    store::layout::APPLIED_KEY,
 };
 
 /// Log indexes skipped by a shard that is restored into its old cluster, since its lost servers may
@@ -71,6 +67,34 @@ impl<S: Store> Machine<S> {
         age_ms: u64,
     ) -> Result<NodeId, StoreError> {
         self.begin(id, slots, pins, Some(age_ms))
+    }
+
+    /// Replaces all users before [`Machine::begin_cluster`]. The change takes the next log index.
+    /// Returns the reason, and changes nothing, if this state can't have these users.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the store fails or is corrupt. Discard the machine.
+    pub fn replace_users(&mut self, users: &Users) -> Result<Result<(), &'static str>, StoreError> {
+        if users.iter().any(|user| user.check_level(self.members.limits.level).is_err()) {
+            return Ok(Err("their rules need a higher feature level than the restored data has"));
+        }
+        let mut applied = self.applied.clone();
+        applied.index.0 += 1;
+        let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
+        state.begin(applied.index, applied.clock);
+        for (key, record) in users.records_replacing(&self.users) {
+            state.put(key, record);
+        }
+        if self.members.has_shards() && USERS.used_bytes(&state)?.is_none() {
+            return Ok(Err("they are too large for a sharded cluster"));
+        }
+        state.put(APPLIED_KEY.into(), Some(applied.encode()));
+        let (batch, _) = state.finish();
+        self.store.write(applied.index, batch)?;
+        self.applied = applied;
+        self.users = Arc::new(users.clone());
+        Ok(Ok(()))
     }
 
     /// `away_ms` is set if the shard returns to a running cluster.
@@ -134,30 +158,9 @@ pub fn members_after(
     applied: &Applied,
     entries: &[Entry],
 ) -> Result<(ConfState, Arc<Members>), StoreError> {
-    let mut records = Vec::new();
-    for kind in
-        [FORMER_MEMBERS, MEMBER, SETTING, CLUSTER, IMPORT, SLOTS, SPLIT, SHARD, LATEST_CALLS, CONSISTENCY]
-    {
-        state.scan(&[SYSTEM, kind], &[SYSTEM, kind + 1], &mut |key, record| {
-            records.push((key, record));
-            true
-        })?;
-    }
-    let mut machine = Machine::open_with_levels(known, MemStore::from_pairs(records)?, applied.clone())?;
-    for entry in entries {
-        let mut entry = entry.clone();
-        if !entry.is_membership() && !entry.data.is_empty() {
-            let (proposer, mut proposals) = Proposals::decode_with_proposer(entry.data.clone())
-                .map_err(|error| unreadable(&entry, error))?;
-            proposals.retain(|proposal| matches!(proposal, Proposal::Admin { .. }));
-            entry.data = if proposals.is_empty() {
-                Bytes::new()
-            } else {
-                Proposals::encode_with_proposer(proposer, &proposals)
-            };
-        }
-        machine.apply(&[entry])?;
-    }
+    let mut admin_state = AdminState::open(known, state, applied)?;
+    admin_state.apply(entries)?;
+    let machine = admin_state.machine();
     Ok((machine.applied.conf_state.clone(), machine.members.clone()))
 }
 
@@ -165,8 +168,8 @@ pub fn members_after(
 mod tests {
     use super::*;
     use crate::{
-        Addresses, CallId, Change, Command, DirectoryId, Index, Outcome, Seq, SessionKind, Term, WriteId,
-        WriteKind, verify,
+        Addresses, CallId, Change, Command, DirectoryId, Index, MemStore, Outcome, Proposal, Proposals, Seq,
+        SessionKind, Term, WriteId, WriteKind, verify,
     };
 
     const CALL: CallId = CallId { node: NodeId(1), nonce: 1 };

@@ -174,6 +174,15 @@ impl Users {
         Ok(reply)
     }
 
+    /// The changes that turn the records of `old` into the records of these users.
+    pub(crate) fn records_replacing(&self, old: &Users) -> BTreeMap<Bytes, Option<Bytes>> {
+        let deleted = old.by_name.keys().map(|name| (record_key(name), None));
+        let stored = self.iter().filter(|user| self.has_record(&user.name));
+        deleted
+            .chain(stored.map(|user| (record_key(&user.name), Some(UserRecord::of(user).encode()))))
+            .collect()
+    }
+
     fn may_run(&self, user: &UserId, spec: &Spec) -> bool {
         self.get(&user.name).is_some_and(|found| found.created == user.created && found.may_administer(spec))
     }
