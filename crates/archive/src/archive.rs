@@ -119,6 +119,7 @@ impl Archive {
     /// Fails if the store or identity file is unreadable, or if the cluster or a requested timeline
     /// is missing or ambiguous.
     pub fn open(location: &Location, args: &ReadArgs, group: GroupId) -> Result<Vec<Archive>, Failure> {
+        let keys = args.identity_file.as_deref().map(PrivateKeys::read).transpose()?.unwrap_or_default();
         let store = location.open()?;
         let mut clusters = clusters(&*store).map_err(|error| location.unusable(error))?;
         let of =
@@ -145,7 +146,6 @@ impl Archive {
                 return Err(location.unusable(text));
             }
         };
-        let keys = args.identity_file.as_deref().map(PrivateKeys::read).transpose()?.unwrap_or_default();
         let first = Archive { keys: Arc::new(keys), ..of(cluster) };
         let shards = first.shards()?;
         let open = |id: &ShardId| Archive { label: (shards.len() > 1).then_some(*id), ..first.sibling(*id) };

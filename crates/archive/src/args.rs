@@ -3,14 +3,17 @@
 use std::{
     path::PathBuf,
     str::FromStr,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use clap::{
     Args,
     builder::{OsStringValueParser, TypedValueParser},
 };
-use pontoon_cli_support::{args::ClientArgs, terminal::units::HumanDuration};
+use pontoon_cli_support::{
+    args::{ClientArgs, list_item},
+    terminal::units::HumanDuration,
+};
 use pontoon_kv::{ClusterId, registry};
 use pontoon_resp::cluster::ShardId;
 
@@ -36,6 +39,7 @@ pub struct ArchiverArgs {
     pub new_base: bool,
     /// Encrypt the archive to these age public keys. Any one of the private keys can decrypt it
     #[arg(long, value_name = "KEY,...", env = "PONTOON_ARCHIVE_ENCRYPT_TO", value_delimiter = ',')]
+    #[arg(value_parser = list_item::<PublicKey>)]
     pub encrypt_to: Vec<PublicKey>,
     /// Allow an existing archive to continue unencrypted, or with classic instead of post-quantum
     /// keys
@@ -58,7 +62,7 @@ pub struct ReadArgs {
     #[arg(long, value_name = "ID")]
     pub cluster_id: Option<ClusterId>,
     /// Use only this timeline, as listed by `pontoon history`. For a sharded cluster: SHARD:N,...
-    #[arg(long, value_name = "N", value_delimiter = ',')]
+    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = list_item::<InShard<u32>>)]
     pub timeline: Vec<InShard<u32>>,
     /// Private key file for an encrypted archive, as written by age-keygen
     #[arg(long, value_name = "FILE", env = "PONTOON_IDENTITY_FILE")]
@@ -75,7 +79,7 @@ pub struct TargetArgs {
     /// Restore the writes before this log entry; find it with `pontoon history`. For a sharded
     /// cluster: SHARD:N,... Unlisted shards are restored to --until, or else to the time of the
     /// first entry given
-    #[arg(long, value_name = "N", value_delimiter = ',')]
+    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = list_item::<InShard<u64>>)]
     pub before_entry: Vec<InShard<u64>>,
 }
 
@@ -144,7 +148,7 @@ pub(crate) const USERS_COMMAND: &str = "acl";
 pub(crate) const EVICTION_COMMAND: &str = "evict";
 
 fn command(text: &str) -> Result<String, &'static str> {
-    let name = text.to_ascii_lowercase();
+    let name = text.trim().to_ascii_lowercase();
     let is_known =
         [USERS_COMMAND, EVICTION_COMMAND].contains(&&*name) || registry::find(name.as_bytes()).is_some();
     is_known.then_some(name).ok_or("unknown command: use a command name such as flushall or xgroup")
@@ -162,10 +166,28 @@ pub fn now_ms() -> u64 {
 
 fn unix_ms(text: &str) -> Result<u64, &'static str> {
     let ago = || SystemTime::now().checked_sub(text.parse::<HumanDuration>().ok()?.0);
-    // Require the `Z` suffix, because a time without a zone might be intended as local time.
-    let time = text.ends_with('Z').then(|| humantime::parse_rfc3339_weak(text).ok()).flatten().or_else(ago);
-    let time = time.ok_or("use a time in UTC such as 2026-12-24T03:06:09Z, or an age such as 10m")?;
+    let time = timestamp(text.trim()).or_else(ago).ok_or(
+        "use a time with its zone, such as 2026-12-24T03:06:09Z or 2026-12-24T05:06:09+02:00, or an age \
+         such as 10m",
+    )?;
     Ok(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
+}
+
+/// Parses a time that ends in `Z` or an offset. One without a zone might be intended as local time.
+fn timestamp(text: &str) -> Option<SystemTime> {
+    // humantime reads only UTC.
+    let utc = |text: &str| humantime::parse_rfc3339_weak(text).ok();
+    if let Some((_, rest)) = text.split_once('Z') {
+        return if rest.is_empty() { utc(text) } else { None };
+    }
+    let (local, offset) = text.split_at(text.rfind(['+', '-'])?);
+    let local = utc(&format!("{}Z", local.trim_end()))?;
+    let digits = offset[1..].replacen(':', "", 1);
+    let (hours, minutes) = digits.split_at_checked(2).filter(|_| matches!(digits.len(), 2 | 4))?;
+    let hours = hours.parse().ok().filter(|hours: &u64| *hours < 24)?;
+    let minutes = format!("0{minutes}").parse().ok().filter(|minutes: &u64| *minutes < 60)?;
+    let shift = Duration::from_secs(hours * 3600 + minutes * 60);
+    if offset.starts_with('+') { local.checked_sub(shift) } else { local.checked_add(shift) }
 }
 
 #[cfg(test)]
@@ -176,7 +198,12 @@ mod tests {
     fn a_time_is_parsed_as_a_utc_timestamp_or_an_age() {
         assert_eq!(unix_ms("2026-12-24T03:06:09Z"), Ok(1_798_081_569_000));
         assert_eq!(unix_ms("2026-12-24 03:06:09.123Z"), Ok(1_798_081_569_123));
-        assert!(unix_ms("2026-12-24T03:06:09").is_err() && unix_ms("2026-12-24T03:06:09+02:00").is_err());
+        for time in ["05:06:09+02:00", "03:06:09+00:00", "00:36:09-02:30", "08:51:09 +0545", "04:06:09+01"] {
+            assert_eq!(unix_ms(&format!("2026-12-24T{time}")), Ok(1_798_081_569_000), "{time}");
+        }
+        for time in ["", "T03:06:09", "T03:06:09+2", "T03:06:09+24:00", "T03:06:09Z+02:00"] {
+            assert!(unix_ms(&format!("2026-12-24{time}")).is_err(), "{time}");
+        }
         let before = now_ms();
         let ago = unix_ms("10m").unwrap();
         assert!((before..=now_ms()).contains(&(ago + 600_000)));

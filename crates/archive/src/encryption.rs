@@ -11,7 +11,7 @@ use std::{
 
 use age::{DecryptError, Decryptor, Encryptor, Identity, IdentityFile, Recipient, pq};
 use pontoon_archive_rules::{Protection, Recipients};
-use pontoon_cli_support::{remote::access::read, terminal::failure::Failure};
+use pontoon_cli_support::{login, terminal::failure::Failure};
 
 /// The error kind used when none of the private keys can decrypt an object.
 pub(crate) const NO_KEY: ErrorKind = ErrorKind::InvalidInput;
@@ -71,10 +71,13 @@ pub(crate) struct PrivateKeys(Vec<Box<dyn Identity + Send + Sync>>);
 impl PrivateKeys {
     /// Reads an identity file written by `age-keygen`.
     pub(crate) fn read(file: &Path) -> Result<PrivateKeys, Failure> {
-        read("--identity-file", file, |text| {
-            let file = IdentityFile::from_buffer(text).map_err(|error| error.to_string())?;
-            file.into_identities().map(PrivateKeys).map_err(|error| error.to_string())
-        })
+        let keys = login::read(file, |text| {
+            let lines = login::secrets(text)?;
+            let file = IdentityFile::from_buffer(lines.as_bytes()).ok();
+            file.and_then(|file| file.into_identities().ok())
+                .ok_or("each line must be a comment, or a whole private key as written by age-keygen")
+        });
+        keys.map(PrivateKeys).map_err(|error| Failure::new(format_args!("--identity-file: {error}")))
     }
 
     pub(crate) fn decrypt<'a>(&self, input: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {

@@ -3,6 +3,7 @@
 //! S3-compatible services vary, so this module doesn't rely on conditional writes, listing order,
 //! or server-side timestamps and checksums.
 
+mod credentials;
 mod directory;
 mod s3;
 
@@ -93,9 +94,16 @@ impl Location {
     /// Returns a usage hint if the scheme is unsupported or the bucket name is missing.
     pub fn parse(text: OsString) -> Result<Location, String> {
         let is_scheme = |scheme: &str| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        // A secret key may contain slashes.
+        let has_login = |path: &str| {
+            path.contains('@') && path.split('/').next().is_some_and(|bucket| bucket.contains([':', '@']))
+        };
         match text.to_str().and_then(|text| text.split_once("://")).filter(|(scheme, _)| is_scheme(scheme)) {
             None => Ok(Location::Path(text.into())),
             Some(("file", path)) => Ok(Location::Path(path.into())),
+            Some(("s3", path)) if has_login(path) => {
+                Err("the URL can't include keys: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into())
+            }
             Some(("s3", path)) if !path.is_empty() && !path.starts_with('/') => {
                 let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
                 Ok(Location::S3 { bucket: bucket.into(), prefix: prefix.trim_matches('/').into() })

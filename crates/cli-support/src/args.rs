@@ -1,12 +1,12 @@
 //! Options shared by the commands that connect to a cluster.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, str::FromStr};
 
-use clap::Args;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
 use pontoon_kv::ClusterId;
 use pontoon_resp::{Address, cluster::ShardId};
 
-use crate::{login::PasswordArgs, terminal::units::HumanDuration};
+use crate::{login::PasswordArgs, terminal::units::HumanDuration, url::Url};
 
 /// Default of `--servers`: the addresses of the servers that `pontoon up` starts.
 pub const SERVERS_DEFAULT: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
@@ -14,7 +14,10 @@ pub const SERVERS_DEFAULT: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 /// Options of all commands that connect to a cluster.
 #[derive(Debug, Args)]
 pub struct ClientArgs {
-    /// Addresses of some or all of the cluster's servers
+    // This field comes first, because clap removes the values of `servers` when it reads them.
+    #[command(flatten)]
+    pub(crate) urls: ServerUrls,
+    /// Addresses of some or all of the cluster's servers, or their redis:// URLs
     #[arg(
         long,
         value_name = "HOST:PORT,...",
@@ -65,9 +68,48 @@ pub struct ShardArg {
     pub shard: Option<ShardId>,
 }
 
+/// The URLs in `--servers`, for their logins and schemes.
+#[derive(Debug)]
+pub(crate) struct ServerUrls(pub(crate) Vec<Url>);
+
+impl FromArgMatches for ServerUrls {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<ServerUrls, clap::Error> {
+        let servers = matches.get_raw("servers").into_iter().flatten();
+        Ok(ServerUrls(servers.filter_map(|server| Url::parse(server.to_str()?).ok()).collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = ServerUrls::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for ServerUrls {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
+}
+
+/// A clap value parser for the items of a list, which may have blanks around its commas.
+///
+/// # Errors
+///
+/// Returns the error of the item's type.
+pub fn list_item<T: FromStr>(text: &str) -> Result<T, T::Err> {
+    text.trim().parse()
+}
+
 fn server_address(text: &str) -> Result<String, String> {
+    if Url::has_scheme(text) {
+        return Url::parse(text).map(|url| url.address).map_err(|error| format!("it {error}"));
+    }
     match Address::parse(text.trim()) {
-        Some(Address { port, .. }) if port > 0 => Ok(text.trim().to_string()),
-        _ => Err("use HOST:PORT for each server, such as 127.0.0.1:7001".to_string()),
+        // Later errors would show a login as part of the host's name.
+        Some(Address { host, port }) if port > 0 && !host.contains('@') => Ok(text.trim().to_string()),
+        _ => Err("use HOST:PORT or redis://HOST:PORT for each server, such as 127.0.0.1:7001".to_string()),
     }
 }

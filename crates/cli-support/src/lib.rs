@@ -10,6 +10,8 @@ pub mod terminal;
 
 pub mod login;
 
+pub mod url;
+
 pub mod args;
 
 pub mod remote;

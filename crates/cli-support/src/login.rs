@@ -2,18 +2,20 @@
 //! flags to all users of the machine.
 
 use std::{
-    fs::File,
-    io::Read,
+    env::{self, VarError},
+    fmt::Display,
     path::{Path, PathBuf},
 };
 
 use clap::Args;
-use pontoon_net::Reloaded;
+use pontoon_net::{Reloaded, input};
 use pontoon_resp::ErrorCode;
 
-/// Maximum length of a secret or password. The limit guards against reading the wrong file, such as
-/// `/dev/zero`.
-pub const SECRET_BYTES_MAX: usize = 1024;
+/// How comments and other boilerplate lines begin. They're public, so they're never a secret.
+const COMMENT_STARTS: [&str; 4] = ["#", "// ", "; ", "-----"];
+
+/// The environment variables that contain a password.
+const PASSWORD_VARIABLES: [&str; 2] = ["PONTOON_PASSWORD", "PONTOON_SOURCE_PASSWORD"];
 
 /// User and password that a client sends with `AUTH`.
 #[derive(Debug, Clone)]
@@ -28,6 +30,7 @@ impl Login {
     /// Returns `None` if neither is given. A user without a password gets an empty one, which the
     /// rule `nopass` accepts. Skipping `AUTH` would run the commands as `default` instead.
     pub fn new(user: Option<String>, password: Option<Reloaded<String>>) -> Option<Login> {
+        let user = user.filter(|user| !user.is_empty());
         let password = password.or_else(|| user.is_some().then(|| String::new().into()))?;
         Some(Login { user, password })
     }
@@ -55,32 +58,92 @@ impl PasswordArgs {
     }
 }
 
-/// Returns an environment variable, or `None` if it's unset or isn't valid UTF-8.
+/// Returns the [`password`] in an environment variable, or `None` if it's unset. An invalid one has
+/// already been refused by [`check_environment`].
 pub fn from_environment(variable: &str) -> Option<String> {
-    std::env::var(variable).ok()
+    assert!(PASSWORD_VARIABLES.contains(&variable), "{variable} must be checked at startup");
+    password(&env::var(variable).ok()?).ok()
 }
 
-/// A clap value parser that [reads](read) a password file, and follows its changes.
+/// Checks the environment variables that contain a password or the cluster's secret.
 ///
 /// # Errors
 ///
-/// Returns an error if the file is unreadable or isn't valid UTF-8.
+/// Returns a message that names the first invalid variable.
+pub fn check_environment() -> Result<(), String> {
+    for variable in PASSWORD_VARIABLES.into_iter().chain(["PONTOON_SECRET"]) {
+        let checked = match env::var(variable) {
+            Ok(text) if PASSWORD_VARIABLES.contains(&variable) => password(&text).map(drop),
+            Ok(_) | Err(VarError::NotPresent) => Ok(()),
+            Err(VarError::NotUnicode(_)) => Err("it isn't UTF-8 text"),
+        };
+        checked.map_err(|reason| format!("cannot use {variable}: {reason}"))?;
+    }
+    Ok(())
+}
+
+/// A clap value parser that reads a [`password`] from a file, and follows its changes.
+///
+/// # Errors
+///
+/// Returns an error if the file is unreadable or invalid.
 pub fn read_argument(path: &str) -> Result<Reloaded<String>, String> {
     let path = PathBuf::from(path);
-    Reloaded::follow("password", vec![path.clone()], move |_| read(&path))
+    Reloaded::follow("password", vec![path.clone()], move |_| read(&path, password))
 }
 
-/// Reads a password or secret from a file, ignoring trailing newlines.
+/// Reads and parses a file that contains a password, a secret or a private key.
 ///
 /// # Errors
 ///
-/// Returns an error if the file is unreadable or isn't valid UTF-8.
-pub fn read(path: &Path) -> Result<String, String> {
-    let mut text = String::new();
-    let read = File::open(path)
-        .and_then(|file| file.take(SECRET_BYTES_MAX as u64 + 2).read_to_string(&mut text))
-        .map_err(|error| format!("cannot read {}: {error}", path.display()));
-    read.map(|_| text.trim_end_matches(['\r', '\n']).to_string())
+/// Returns an error if the file is unreadable, or `parse` rejects it.
+pub fn read<T, E: Display>(path: &Path, parse: impl Fn(&str) -> Result<T, E>) -> Result<T, String> {
+    let refusal =
+        |reason: &dyn Display| format!("cannot use {}: {reason}", input::redacted_path(path).display());
+    let text = input::read_text(path).map_err(|error| refusal(&error))?;
+    parse(&text).map_err(|error| refusal(&error))
+}
+
+/// Returns the only line of [`secrets`], which is empty if the text is blank.
+///
+/// # Errors
+///
+/// Fails like [`secrets`], and if there are several lines.
+pub fn password(text: &str) -> Result<String, &'static str> {
+    // Password generators also use `#`, and a comment is rarely one word alone in its file.
+    let word = trim(text);
+    if !word.contains(|letter: char| letter.is_whitespace() || letter.is_control()) {
+        return Ok(word.to_string());
+    }
+    Some(secrets(text)?)
+        .filter(|lines| !lines.contains('\n'))
+        .ok_or("it has several lines: keep only the password, and start any comments with #")
+}
+
+/// Returns the lines of a text without comments, blank lines, and the invisible characters around
+/// each line.
+///
+/// # Errors
+///
+/// Fails if the text has only comments, or isn't text. The message doesn't quote it.
+pub fn secrets(text: &str) -> Result<String, &'static str> {
+    let is_comment = |line: &&str| COMMENT_STARTS.iter().any(|start| line.starts_with(start));
+    let (comments, lines): (Vec<_>, Vec<_>) =
+        text.split(['\n', '\r']).map(trim).filter(|line| !line.is_empty()).partition(is_comment);
+    if lines.is_empty() && !comments.is_empty() {
+        return Err("it contains only comments, such as lines that start with #");
+    }
+    if lines.iter().any(|line| line.contains(|letter: char| letter.is_control() && letter != '\t')) {
+        return Err("it contains control characters: save it as UTF-8 text");
+    }
+    Ok(lines.join("\n"))
+}
+
+/// Removes the blanks and zero-width characters that editors and web pages leave around a secret.
+pub fn trim(text: &str) -> &str {
+    text.trim_matches(|letter: char| {
+        letter.is_whitespace() || matches!(letter, '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}')
+    })
 }
 
 /// Appends advice to a server error that was caused by authentication or TLS.

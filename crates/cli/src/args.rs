@@ -12,20 +12,21 @@ pub mod help;
 mod proxy;
 mod shell;
 mod split;
+mod usage;
 
 use std::{ffi::OsString, path::PathBuf, process::ExitCode};
 
 use clap::{
-    Args, CommandFactory, FromArgMatches, Parser, Subcommand,
+    Arg, ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand,
+    builder::BoolishValueParser,
     error::{ContextKind, ErrorKind},
 };
 use pontoon_archive::args::HistoryArgs;
 use pontoon_cli_support::{
     args::{CallArgs, ClientArgs},
-    login::PasswordArgs,
+    login::{self, PasswordArgs},
     terminal::failure::Failure,
 };
-use pontoon_kv::Setting;
 use pontoon_migrate::args::{CompareArgs, CopyArgs, ExportArgs, ImportArgs};
 use pontoon_resp::cluster::Pins;
 
@@ -41,12 +42,14 @@ pub use self::directories::{BackupArgs, InspectArgs, RecoverArgs, RestoreArgs, V
 pub use self::proxy::ProxyArgs;
 pub use self::shell::ShellArgs;
 pub use self::split::{PinArgs, SplitArgs, UnpinArgs};
+pub use self::usage::usage_error;
 use crate::config::{self, RawSettings};
 
 /// A replicated key-value store that speaks the Redis protocol and never loses an acknowledged
 /// write.
 #[derive(Debug, Parser)]
 #[command(name = "pontoon", version, max_term_width = 100, after_help = START_HERE)]
+#[command(mut_subcommands = |command: clap::Command| command.mut_args(adapt_variable))]
 pub struct Cli {
     #[command(subcommand)]
     pub command: Command,
@@ -177,7 +180,7 @@ pub struct UpArgs {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub shards: u16,
     /// Databases to pin to a single shard, as with `pontoon pin`
-    #[arg(long, value_name = "DATABASE:SLOT,...")]
+    #[arg(long, value_name = "DATABASE:SLOT,...", value_parser = pins)]
     pub pin: Option<Pins>,
     /// Allow the first split of the cluster in an existing --dir: see `pontoon split --help`
     #[arg(long)]
@@ -218,8 +221,8 @@ pub struct UpArgs {
 You can also give each setting as an environment variable, or in a TOML file (--config) with the \
 flag's name as the key. Flags override environment variables, which override the file.
 
-Sizes are in bytes unless you add a unit: KiB, MiB or GiB, or kB, MB or GB for powers of 1000. \
-Durations always need a unit: ms, s, m, h or d.
+Sizes are in bytes unless you add a unit: KiB, MiB or GiB. As in Redis, kb, mb and gb mean the \
+same, while k, m and g are powers of 1000. Durations always need a unit: ms, s, m, h or d.
 
 Examples:
   pontoon serve --data /var/lib/pontoon
@@ -371,6 +374,20 @@ pub struct ManArgs {
     pub directory: PathBuf,
 }
 
+/// Keeps a variable's value out of the help, because it may be a URL with a password, and lets a
+/// switch's variable be `1` or `yes` as well as `true`.
+fn adapt_variable(arg: Arg) -> Arg {
+    match (arg.get_env().is_some(), arg.get_action()) {
+        (true, ArgAction::SetTrue) => arg.value_parser(BoolishValueParser::new()).hide_env_values(true),
+        (true, _) => arg.hide_env_values(true),
+        (false, _) => arg,
+    }
+}
+
+fn pins(text: &str) -> Result<Pins, &'static str> {
+    Vec::from_iter(text.split(',').map(str::trim)).join(",").parse()
+}
+
 /// Returns the text for `--version`. Only packaged builds know their commit, because asking Git in
 /// a build script would recompile this crate after every commit.
 fn version(commit: Option<&str>) -> &'static str {
@@ -387,6 +404,7 @@ fn version(commit: Option<&str>) -> &'static str {
 ///
 /// Returns the exit code to use after printing a usage error, the help or the version.
 pub fn parse() -> Result<Cli, ExitCode> {
+    login::check_environment().map_err(|error| Failure::new(error).report())?;
     let matches =
         help::with_headings(Cli::command()).version(version(option_env!("PONTOON_COMMIT"))).try_get_matches();
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| match error.kind() {
@@ -417,26 +435,6 @@ fn confuses_keep_and_retention(error: &clap::Error) -> bool {
     let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     matches!(flag.as_deref(), Some("--keep" | "--retention"))
         && error.get(ContextKind::SuggestedArg).is_none()
-}
-
-/// Shortens clap's error to one line.
-pub fn usage_error(error: &clap::Error) -> String {
-    if error.kind() == ErrorKind::UnknownArgument
-        && let Some(flag) = error.get(ContextKind::InvalidArg).map(ToString::to_string)
-        && let Some(name) = flag.strip_prefix("--").filter(|name| Setting::find(name.as_bytes()).is_none())
-        && let Some(advice) = Setting::advice_for(name)
-    {
-        return format!("unknown flag {flag}: {advice}");
-    }
-    let text = error.render().to_string();
-    let message = text
-        .split("\n\nUsage:")
-        .next()
-        .and_then(|text| text.split("\n\nFor more").next())
-        .unwrap_or_default();
-    let words: Vec<_> = message.trim_start_matches("error: ").split_whitespace().collect();
-    let line = words.join(" ").replace(" tip: ", "; ");
-    format!("{line}; see --help")
 }
 
 #[cfg(test)]

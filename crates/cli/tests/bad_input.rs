@@ -146,7 +146,7 @@ fn a_secret_must_be_given_once_and_be_readable() {
     );
     assert_contains(
         &serve_refusal(&["--secret-file", "/nowhere/secret"]),
-        &["--secret-file", "/nowhere/secret"],
+        &["--secret-file", "No such file"],
     );
 }
 
@@ -332,7 +332,7 @@ fn used_port() -> (TcpListener, u16) {
 
 #[test]
 fn an_error_hides_the_credentials_in_a_url() {
-    let message = refusal(pontoon(&["proxy"]).env("PONTOON_SERVERS", "redis://shop:se@same@127.0.0.1:6379"));
+    let message = serve_refusal(&["--join", "redis://shop:se@same@127.0.0.1:6379"]);
     assert!(message.contains("://***@127.0.0.1") && !message.contains("same@"), "{message}");
 }
 

@@ -42,7 +42,7 @@ fn config_set_accepts_sizes_and_lists_the_choices() {
         let error = client.error_of(&format!("CONFIG SET {name} {value}"));
         assert!(error.contains(choices), "{error}");
     }
-    for size in ["-1", "mb", "1.5gb", "1kb", "9999999xb", "17179869185gb"] {
+    for size in ["-1", "mb", "1,5gb", "1kb", "9999999xb", "17179869185gb"] {
         assert!(client.error_of(&format!("CONFIG SET db2-bytes-max {size}")).contains("must be a size"));
     }
     for (size, bytes) in [("100mb", "104857600"), ("2M", "2000000"), ("1GiB", "1073741824"), ("0", "0")] {

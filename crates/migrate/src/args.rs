@@ -6,7 +6,7 @@ mod source;
 use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, ValueEnum};
-use pontoon_cli_support::args::ClientArgs;
+use pontoon_cli_support::args::{ClientArgs, list_item};
 
 pub use self::{import::ImportArgs, source::SourceArgs};
 
@@ -32,7 +32,7 @@ pub struct CopyArgs {
     #[arg(long = "match", value_name = "PATTERN", required = true)]
     pub patterns: Vec<OsString>,
     /// Copy only from these databases [default: all]
-    #[arg(long, value_name = "N,...", value_delimiter = ',')]
+    #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = list_item::<u64>)]
     pub databases: Vec<u64>,
     /// Overwrite keys that already exist in the cluster instead of skipping them
     #[arg(long)]
@@ -70,7 +70,7 @@ pub struct CompareArgs {
     #[arg(long)]
     pub skip_unsupported: bool,
     /// Compare only these databases [default: all]
-    #[arg(long, value_name = "N,...", value_delimiter = ',')]
+    #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = list_item::<u64>)]
     pub databases: Vec<u64>,
     /// How to connect to the source.
     #[command(flatten)]

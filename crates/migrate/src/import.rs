@@ -38,13 +38,14 @@ mod writer;
 use std::{
     fs,
     io::{BufWriter, Write},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
 use pontoon_cli_support::{
     remote::import::{ImportState, Status},
     terminal::{failure::Failure, output::print_line},
+    url::{Url, UrlError},
 };
 use pontoon_kv::Limits;
 
@@ -68,6 +69,12 @@ pub(crate) fn replication_offset(status: &Status) -> Option<u64> {
     position::Position::parse(&status.position)?.replication_offset()
 }
 
+/// Whether a source may have a password, so it must not be reported or recorded as a file name.
+fn is_mistyped_url(source: &Path) -> bool {
+    let text = source.to_string_lossy();
+    !Url::has_scheme(&text) && (text.contains('@') || text.contains(":/")) && !source.exists()
+}
+
 /// Checks, starts, resumes, finishes or aborts an import, as selected by `args`.
 ///
 /// # Errors
@@ -75,6 +82,9 @@ pub(crate) fn replication_offset(status: &Status) -> Option<u64> {
 /// Fails if either side is unavailable, the cluster isn't empty, or the data is corrupt,
 /// unsupported or over a limit. An import that has already begun stays open and can be resumed.
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
+    if args.sources.iter().any(|source| is_mistyped_url(source)) {
+        return Err(Failure::new(format_args!("the source doesn't exist, and {}", UrlError::Malformed)));
+    }
     let cluster = ImportClient::new(&args.call)?;
     if args.finish {
         let forced = args.force.then_some(&args.spool);
@@ -84,7 +94,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         return cutover::abort(&mut cluster.into_shards(false)?, &args.spool);
     }
     let filter = &Filter::new(&args.skip, &args.databases, args.skip_unsupported);
-    let url = args.sources.iter().filter_map(|source| source.to_str()).find(|source| Source::is_url(source));
+    let url = args.sources.iter().filter_map(|source| source.to_str()).find(|source| Url::has_scheme(source));
     let Some(url) = url else {
         if args.scan {
             return Err(Failure::new("--scan requires a running server: specify it as redis://HOST:PORT"));

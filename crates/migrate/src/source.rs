@@ -6,28 +6,23 @@ use std::{
     time::{Duration, Instant},
 };
 
-use percent_encoding::percent_decode_str;
 use pontoon_cli_support::{
-    login::Login,
     remote::{
         access::Access,
         connection::{Connection, ConnectionError, Remote},
     },
     terminal::failure::Failure,
+    url::{Url, UrlError},
 };
 use pontoon_net::{
     Reloaded,
     tls::{self, PemFile, Trust},
 };
-use pontoon_resp::{Address, ErrorCode, Reply};
+use pontoon_resp::{ErrorCode, Reply};
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::args::SourceArgs;
 
-/// The schemes of URLs, and whether each means TLS.
-const SCHEMES: [(&str, bool); 4] =
-    [("redis://", false), ("rediss://", true), ("valkey://", false), ("valkeys://", true)];
-const PORT_DEFAULT: u16 = 6379;
 /// Time limit for the connection and the login.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -39,42 +34,19 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    pub(crate) fn is_url(text: &str) -> bool {
-        SCHEMES.iter().any(|(scheme, _)| text.starts_with(scheme))
-    }
-
-    /// Parses `redis://[[USER]:PASSWORD@]HOST[:PORT]`, and reads the certificates that the flags
-    /// name. Errors don't repeat the URL, because it may have a password.
+    /// Parses a [`Url`], and reads the certificates that the flags name.
     pub(crate) fn new(url: &str, args: &SourceArgs) -> Result<Source, Failure> {
-        let malformed =
-            || Failure::new("the source isn't a URL: use redis://HOST:PORT, or rediss://HOST:PORT for TLS");
-        let parts = SCHEMES.iter().find_map(|(scheme, tls)| Some((url.strip_prefix(scheme)?, *tls)));
-        let (rest, has_tls) = parts.ok_or_else(malformed)?;
-        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-        if !matches!(path, "" | "0") {
-            return Err(Failure::new(
-                "the source URL can't include a database number: use --databases instead",
-            ));
-        }
-        let address = Address::parse_with_default_port(host, PORT_DEFAULT).ok_or_else(malformed)?.to_string();
-        // As in redis-cli, a lone word is the password, unless a password was given separately.
-        let (user, password) = match login.split_once(':') {
-            Some(both) => both,
-            None if args.password().is_some() => (login, ""),
-            None => ("", login),
-        };
-        let decode = |text: &str| match percent_decode_str(text).decode_utf8() {
-            Ok(text) => Ok((!text.is_empty()).then(|| text.into_owned())),
-            Err(_) => Err(malformed()),
-        };
-        let user = decode(user)?.or_else(|| args.source_user.clone());
-        let password = decode(password)?.map(Reloaded::from).or_else(|| args.password());
+        let url = Url::parse(url).map_err(|error| {
+            let advice = if matches!(error, UrlError::Database) { ": use --databases instead" } else { "" };
+            Failure::new(format_args!("the source {error}{advice}"))
+        })?;
+        let login = url.login(args.source_user.clone(), args.password());
+        let Url { address, has_tls, .. } = url;
         if !has_tls && (args.source_ca_cert_file.is_some() || args.source_cert_file.is_some()) {
             return Err(Failure::new("certificates require TLS: use a rediss:// source URL"));
         }
         let tls = has_tls.then(|| tls_config(args)).transpose()?;
-        Ok(Source { address, access: Access { login: Login::new(user, password), tls, ..Access::default() } })
+        Ok(Source { address, access: Access { login, tls, ..Access::default() } })
     }
 
     /// Connects, and logs in.
@@ -138,6 +110,8 @@ fn system_roots() -> Result<RootCertStore, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use pontoon_cli_support::login::Login;
+
     use super::*;
 
     #[test]

@@ -2,13 +2,14 @@
 //!
 //! The crate protects listening ports against [`unauthenticated`] and vanished clients, and
 //! multiplexes a proxy's links as [`Stream`]s over one [`Transport`] per server. It also sets up
-//! [`tls`], keeps certificates and passwords current ([`Reloaded`]), and divides [`memory`] among
-//! clients.
+//! [`tls`], reads certificates and passwords ([`input`]) and keeps them current ([`Reloaded`]), and
+//! divides [`memory`] among clients.
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
 pub mod admin_port;
+pub mod input;
 mod log_throttle;
 pub mod memory;
 pub mod multiplexer;

@@ -5,8 +5,7 @@
 
 use std::{
     fmt::{self, Display},
-    fs::File,
-    io::{self, Read, Write},
+    io::{self, Write},
     path::PathBuf,
     sync::atomic::{AtomicUsize, Ordering},
     thread,
@@ -17,10 +16,9 @@ use nix::sys::signal::{SigSet, SigmaskHow};
 use tokio::sync::watch;
 use tracing::{dispatcher, subscriber::NoSubscriber};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+use crate::input;
 
-/// Only this much of each file is compared. A bundle of all public CAs takes a quarter of it.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of live [`Failure`]s.
 static FAILURES: AtomicUsize = AtomicUsize::new(0);
@@ -175,12 +173,7 @@ impl<T, E: Display, F: Fn(Load) -> Result<T, E>> Watch<F> {
 
 /// Returns the contents of each file, or `None` for one that is unreadable.
 fn contents(files: &[PathBuf]) -> Vec<Option<Vec<u8>>> {
-    let read = |file| {
-        let mut bytes = Vec::new();
-        File::open(file).ok()?.take(FILE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
-        Some(bytes)
-    };
-    files.iter().map(read).collect()
+    files.iter().map(|file| input::read_file(file).ok()).collect()
 }
 
 fn warn(subject: &str, error: &str) {

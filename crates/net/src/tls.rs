@@ -1,12 +1,13 @@
 //! TLS settings for clients and servers.
 
 mod acceptor;
+mod causes;
 mod client_certificates;
 mod detection;
+mod pem;
 
 use std::{
     fmt::Display,
-    fs,
     ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
@@ -18,21 +19,23 @@ use rustls::{
     ClientConfig, RootCertStore,
     client::verify_server_name,
     crypto::{CryptoProvider, ring},
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName},
     server::ParsedCertificate,
 };
 use yasna::{ASN1Result, BERReader, parse_der, tags::TAG_UTCTIME};
 
 pub use self::{
     acceptor::{Accepted, Acceptor, TlsFiles},
+    causes::{cause, explain},
     client_certificates::CertificateUse,
     detection::{is_local, is_offered},
+    pem::{certificates, private_key},
 };
-use crate::{Load, Reloaded};
+use crate::{Load, Reloaded, input};
 
 /// A certificate, private key or CA file can't be read or is invalid.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot use {} {}: {reason}", .file.flag, .file.path.display())]
+#[error("cannot use {} {}: {reason}", .file.flag, .file.shown_path().display())]
 pub struct TlsError {
     file: PemFile,
     reason: String,
@@ -52,19 +55,26 @@ impl PemFile {
     }
 
     fn read<T>(&self, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, TlsError> {
-        fs::read(&self.path).map_err(text).and_then(|pem| parse(&pem)).map_err(|reason| self.error(reason))
+        let pem = input::read_file(&self.path).map_err(|error| self.error(error))?;
+        parse(&pem).map_err(|reason| self.error(reason))
     }
 
     /// Reads this process's own certificate chain. One that every peer would refuse doesn't replace
     /// the previous one. It doesn't prevent a start, because a server can still replicate with it.
     fn read_chain(&self, occasion: Load) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         let chain = self.read(certificates)?;
+        // Otherwise, the error would appear when the key is compared with it, and blame the key.
+        ParsedCertificate::try_from(&chain[0]).map_err(|error| self.error(explain(error)))?;
         let now = SystemTime::now();
         match (occasion, validity(&chain[0])) {
             (Load::Replacement, Some(valid)) if now < valid.start => Err(self.error("it isn't valid yet")),
             (Load::Replacement, Some(valid)) if valid.end < now => Err(self.error("it has expired")),
             _ => Ok(chain),
         }
+    }
+
+    fn shown_path(&self) -> PathBuf {
+        input::redacted_path(&self.path)
     }
 
     fn error(&self, reason: impl Display) -> TlsError {
@@ -112,20 +122,6 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Parses the certificates in a PEM file, preserving their order.
-///
-/// # Errors
-///
-/// Fails if the file is malformed or contains no certificate.
-pub fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    match certificates {
-        Ok(certificates) if certificates.is_empty() => Err("no PEM certificate found".to_string()),
-        Ok(certificates) => Ok(certificates),
-        Err(error) => Err(error.to_string()),
-    }
-}
-
 /// Returns the earliest expiry time among these certificates, or `None` if none can be parsed.
 pub fn expiry(certificates: &[CertificateDer<'_>]) -> Option<SystemTime> {
     certificates.iter().filter_map(validity).map(|valid| valid.end).min()
@@ -160,15 +156,6 @@ fn unix_time(time: BERReader<'_, '_>) -> ASN1Result<i64> {
     })
 }
 
-/// Reads the first private key in a PEM file: PKCS #1, PKCS #8 or SEC 1.
-///
-/// # Errors
-///
-/// Fails if the file is malformed or contains no supported key.
-pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(text)
-}
-
 /// Builds a trust store from the CA certificates in a PEM file.
 ///
 /// # Errors
@@ -177,7 +164,7 @@ pub fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 pub fn trust_store(pem: &[u8]) -> Result<RootCertStore, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(pem)? {
-        roots.add(certificate).map_err(text)?;
+        roots.add(certificate).map_err(explain)?;
     }
     Ok(roots)
 }
@@ -194,10 +181,10 @@ pub fn client_config(
 ) -> Result<Arc<ClientConfig>, String> {
     let config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(text)?
+        .map_err(explain)?
         .with_root_certificates(roots);
     let config = match own {
-        Some((certificates, key)) => config.with_client_auth_cert(certificates, key).map_err(text)?,
+        Some((certificates, key)) => config.with_client_auth_cert(certificates, key).map_err(explain)?,
         None => config.with_no_client_auth(),
     };
     Ok(Arc::new(config))
@@ -210,7 +197,7 @@ pub fn client_config(
 /// Fails if the host is neither a DNS name nor an IP address.
 pub fn server_name(address: &str) -> Result<ServerName<'static>, String> {
     let host = Address::parse(address).map_or(address, |address| address.host);
-    ServerName::try_from(host.to_string()).map_err(text)
+    ServerName::try_from(host.to_string()).map_err(explain)
 }
 
 /// Whether a server certificate is valid for the host in `address`. Ignores its issuer and expiry.
@@ -219,8 +206,4 @@ pub fn covers(certificate: &CertificateDer<'_>, address: &str) -> bool {
         (Ok(certificate), Ok(name)) => verify_server_name(&certificate, &name).is_ok(),
         _ => false,
     }
-}
-
-fn text(error: impl Display) -> String {
-    error.to_string()
 }

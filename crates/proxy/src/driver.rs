@@ -312,7 +312,10 @@ impl Proxy {
                 () = sleep_until(self.start + wake_at) => vec![Input::Tick],
             };
             let mut router = self.router.borrow_mut();
-            for input in inputs {
+            for mut input in inputs {
+                if let Input::Lost(_, reason) = &mut input {
+                    *reason = pontoon_net::tls::explain(&reason);
+                }
                 is_closing |= matches!(input, Input::Close);
                 router.step(self.start.elapsed(), input);
             }

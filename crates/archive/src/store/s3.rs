@@ -25,7 +25,7 @@ use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use tokio::runtime::{Builder, Runtime};
 
 use self::errors::{Fault, advised, advised_for_delete};
-use super::Store;
+use super::{Store, credentials};
 
 /// Larger objects are sent and read in parts of this size.
 const PART_BYTES: u64 = 16 << 20;
@@ -95,7 +95,7 @@ struct Download<'a> {
 
 impl Bucket {
     pub(super) fn new(bucket: &str, prefix: &str) -> io::Result<Bucket> {
-        Bucket::open(&AmazonS3Builder::from_env().with_bucket_name(bucket), prefix, SILENCE_MAX)
+        Bucket::open(&credentials::builder_from_environment()?.with_bucket_name(bucket), prefix, SILENCE_MAX)
     }
 
     fn open(builder: &AmazonS3Builder, prefix: &str, silence_max: Duration) -> io::Result<Bucket> {

@@ -1,6 +1,6 @@
 //! Access to the servers of a cluster: user, password, certificates, and the cluster's id.
 
-use std::{fs, path::Path, sync::Arc};
+use std::sync::Arc;
 
 use pontoon_net::{
     Reloaded,
@@ -63,18 +63,14 @@ impl ClientArgs {
         });
         let ca = self.tls_ca_cert_file.as_ref().map(|file| PemFile::new("--tls-ca-cert-file", file));
         let tls = ca.map(|file| tls::follow_client_files(Trust::File(file), own)).transpose();
-        let login = Login::new(self.user.clone(), self.password.password());
+        if self.urls.0.iter().any(|url| url.has_tls) && self.tls_ca_cert_file.is_none() {
+            return Err(Failure::new("a rediss:// URL in --servers needs a CA: set --tls-ca-cert-file"));
+        }
+        let login = match self.urls.0.iter().find(|url| url.has_login()) {
+            Some(url) => url.login(self.user.clone(), self.password.password()),
+            None => Login::new(self.user.clone(), self.password.password()),
+        };
         let pin = self.cluster_id.map(|id| Arc::new(Pin::new(Some(id))));
         Ok(Access { login, tls: tls.map_err(Failure::new)?, pin, shard: None })
     }
-}
-
-/// Reads and parses the file given by `flag`.
-///
-/// # Errors
-///
-/// Returns an error if the file is unreadable, or `parse` rejects it. The message names the flag.
-pub fn read<T>(flag: &str, file: &Path, parse: impl Fn(&[u8]) -> Result<T, String>) -> Result<T, Failure> {
-    let parsed = fs::read(file).map_err(|error| error.to_string()).and_then(|bytes| parse(&bytes));
-    parsed.map_err(|reason| Failure::new(format_args!("cannot use {flag} {}: {reason}", file.display())))
 }

@@ -405,9 +405,9 @@ impl Remote {
                 format!("the server needs a client certificate: {certificate}")
             }
             _ if self == Remote::Source && is_unknown_issuer(&error) => {
-                format!("{error}: specify its CA with --source-ca-cert-file")
+                format!("{}: specify its CA with --source-ca-cert-file", tls::explain(&error))
             }
-            (_, Some(_)) => error.to_string(),
+            (_, Some(_)) => tls::explain(&error),
             (_, None) => return ConnectionError::Unreachable(error.to_string()),
         })
     }

@@ -6,10 +6,10 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use pontoon_kv::limits::parse_size;
 use serde::{Deserialize, Deserializer, de};
 
-/// A number of bytes: `1048576`, `64KiB`, `1.5GiB` (powers of 1024) or `64kB`, `2GB` (powers of
-/// 1000).
+/// A number of bytes, in the syntax of [`parse_size`]: `1048576`, `64KiB`, `1.5GiB` or `4gb`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ByteSize(pub u64);
 
@@ -25,13 +25,9 @@ impl FromStr for ByteSize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ByteSize, String> {
-        // bytesize reads `64M` as 64,000,000, but many programs mean 64 MiB. And it turns a size
-        // that overflows into `u64::MAX`.
-        let is_ambiguous = text.trim().to_ascii_lowercase().ends_with(['k', 'm', 'g', 't', 'p', 'e']);
-        match text.trim().parse() {
-            Ok(bytesize::ByteSize(bytes)) if bytes < u64::MAX && !is_ambiguous => Ok(ByteSize(bytes)),
-            _ => Err(format!("{text:?} isn't a size: use a number of bytes, or a unit as in 64MiB")),
-        }
+        parse_size(text.trim())
+            .map(ByteSize)
+            .ok_or_else(|| format!("{text:?} isn't a size: use a number of bytes, or a unit as in 64MiB"))
     }
 }
 
@@ -67,6 +63,10 @@ impl FromStr for HumanDuration {
     type Err = String;
 
     fn from_str(text: &str) -> Result<HumanDuration, String> {
+        // humantime would read `10M` as ten months.
+        if text.split(|letter: char| !letter.is_alphabetic()).any(|unit| unit == "M") {
+            return Err(format!("{text:?} is ambiguous: use m for minutes, or d for days"));
+        }
         match humantime::parse_duration(text.trim()) {
             // A longer duration could overflow a deadline.
             Ok(duration) if u64::try_from(duration.as_millis()).is_ok() => Ok(HumanDuration(duration)),
@@ -132,8 +132,12 @@ mod tests {
             ("64KiB", Some(64 << 10)),
             ("64 mib", Some(64 << 20)),
             ("1.5GiB", Some(3 << 29)),
-            ("2kB", Some(2000)),
-            ("64M", None),
+            ("4Gi", Some(4 << 30)),
+            ("4gb", Some(4 << 30)),
+            ("2kB", Some(2048)),
+            ("64M", Some(64_000_000)),
+            ("1.000", None),
+            ("1,5GiB", None),
             ("-1", None),
             ("", None),
             ("MiB", None),
@@ -167,6 +171,7 @@ mod tests {
         assert_eq!("2h".parse(), Ok(HumanDuration(Duration::from_secs(7200))));
         assert_eq!("30d".parse(), Ok(HumanDuration(Duration::from_secs(30 * 86_400))));
         assert!("5".parse::<HumanDuration>().is_err());
+        assert!("10M".parse::<HumanDuration>().is_err());
         assert!("s".parse::<HumanDuration>().is_err());
     }
 }

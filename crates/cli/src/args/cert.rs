@@ -37,7 +37,7 @@ impl FromStr for Subject {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Subject, String> {
-        let names: Vec<String> = text.split(',').map(String::from).collect();
+        let names: Vec<String> = text.split(',').map(|name| name.trim().to_string()).collect();
         for name in &names {
             if ServerName::try_from(name.strip_prefix("*.").unwrap_or(name)).is_err() {
                 return Err(format!("{name:?} is invalid: use a host name or an IP address, without a port"));

@@ -16,7 +16,7 @@ use pontoon_cli_support::{
     login::random_hex,
     terminal::{failure::Failure, output, units::utc},
 };
-use pontoon_net::tls;
+use pontoon_net::{input, tls};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -75,7 +75,7 @@ impl Authority {
                 key_file.display()
             ));
         }
-        let pem = fs::read(&file).map_err(failed("read", &file))?;
+        let pem = input::read_file(&file).map_err(failed("read", &file))?;
         let roots = tls::trust_store(&pem).map_err(failed("use", &file))?;
         match tls::expiry(&tls::certificates(&pem).map_err(failed("use", &file))?) {
             Some(expiry) if expiry > SystemTime::now() => {
@@ -91,7 +91,7 @@ impl Authority {
         let certificate = leaf_params(names, expiry)
             .and_then(|params| params.signed_by(&key, &self.issuer))
             .map_err(failed("sign", &file))?;
-        self.verify(certificate.der()).map_err(|error| {
+        self.verify(certificate.der()).map_err(tls::explain).map_err(|error| {
             failed("issue", &file)(format!(
                 "clients would reject it ({error}); use a --dir whose ca.pem and ca.key were both created by \
                  `pontoon cert`"
@@ -148,8 +148,9 @@ fn common_params(name: &str, expiry: SystemTime) -> CertificateParams {
 fn load_or_create_key(file: &Path) -> Result<KeyPair, Failure> {
     let new = KeyPair::generate().map_err(failed("create", file))?;
     create_secret(file, new.serialize_pem().trim_end()).map_err(failed("create", file))?;
-    let pem = fs::read_to_string(file).map_err(failed("read", file))?;
-    KeyPair::from_pem(&pem).map_err(failed("use", file))
+    let pem = input::read_file(file).map_err(failed("read", file))?;
+    let key = tls::private_key(&pem).map_err(failed("use", file))?;
+    KeyPair::try_from(&key).map_err(failed("use", file))
 }
 
 /// Writes a world-readable file atomically, because a running server may be watching it.

@@ -1,12 +1,6 @@
 //! `put`, `append`, `get` and `del`, which send their requests through a Clerk.
 
-use std::{
-    ffi::OsString,
-    io::{self, Read},
-    os::unix::ffi::OsStringExt,
-    sync::Arc,
-    time::Duration,
-};
+use std::{ffi::OsString, io, os::unix::ffi::OsStringExt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pontoon_clerk::{Clerk, ClerkError, ClerkOptions, CredentialSource, Reply, rustls::ClientConfig};
@@ -19,6 +13,8 @@ use pontoon_cli_support::{
         output,
     },
 };
+use pontoon_kv::Limits;
+use pontoon_net::{input, tls};
 use pontoon_resp::ErrorCode;
 
 use crate::args::{DelArgs, GetArgs, WriteArgs};
@@ -95,6 +91,11 @@ fn failed_read(error: ClerkError) -> Failure {
 }
 
 fn with_advice(error: &ClerkError) -> String {
+    let text = error.to_string();
+    if let Some(cause) = tls::cause(&text) {
+        // rustls may append a long list of fields.
+        return format!("{} ({cause})", text.split(" { ").next().unwrap_or_default());
+    }
     let otherwise = match error {
         // Without a majority, running servers refuse connections, too. `status` still reaches them.
         ClerkError::NotExecuted { .. } => " (run `pontoon status` with the same --servers)",
@@ -104,7 +105,7 @@ fn with_advice(error: &ClerkError) -> String {
         }
         _ => "",
     };
-    format!("{error}{}", login::advice(&error.to_string()).unwrap_or(otherwise))
+    format!("{error}{}", login::advice(&text).unwrap_or(otherwise))
 }
 
 /// Returns the value of a write: the argument, or stdin for `-`.
@@ -112,11 +113,17 @@ fn value(arg: OsString) -> Result<Bytes, Failure> {
     if arg != "-" {
         return Ok(bytes(arg));
     }
-    let mut value = Vec::new();
-    match io::stdin().lock().read_to_end(&mut value) {
-        Ok(_) => Ok(value.into()),
-        Err(error) => Err(Failure::new(format_args!("cannot read the value from stdin: {error}"))),
-    }
+    let value = input::read_bytes(io::stdin(), Limits::LARGEST.value_bytes_max as usize);
+    value.map(Bytes::from).map_err(unreadable_stdin)
+}
+
+/// Returns the size of the largest request that any cluster can allow.
+pub fn request_bytes_max() -> usize {
+    Limits::LARGEST.command_bytes_max() as usize
+}
+
+pub fn unreadable_stdin(error: io::Error) -> Failure {
+    Failure::new(format_args!("not executed: cannot read the value from stdin: {error}"))
 }
 
 fn bytes(text: OsString) -> Bytes {

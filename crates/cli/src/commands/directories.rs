@@ -180,8 +180,14 @@ fn verify_copy(mut input: impl Read, name: &str) -> Result<(), Failure> {
             "cannot copy the backup to {directory}: {error}; set TMPDIR to a directory with enough space"
         ))
     };
+    // Other input may be endless, and would fill the disk.
+    let mut start = Vec::new();
+    input.by_ref().take(64).read_to_end(&mut start).map_err(failed)?;
+    if let Err(error @ backup::Error::NotABackup) = BackupReader::new(&start[..], GROUP) {
+        return Err(unusable(Path::new(name), &error));
+    }
     let mut copy = Scratch::new(&directory).map_err(failed)?;
-    io::copy(&mut input, &mut copy.0).map_err(failed)?;
+    io::copy(&mut start.as_slice().chain(input), &mut copy.0).map_err(failed)?;
     report_backup(&verify_named(&copy.0, name)?)
 }
 

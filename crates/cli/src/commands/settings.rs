@@ -13,9 +13,13 @@ use pontoon_cli_support::{
     terminal::{failure::Failure, output},
 };
 use pontoon_kv::Setting;
+use pontoon_net::input;
 use pontoon_resp::{Reply, cluster::ShardId};
 
-use super::cluster::{AdminClient, shards_to_change};
+use super::{
+    client::{request_bytes_max, unreadable_stdin},
+    cluster::{AdminClient, shards_to_change},
+};
 use crate::{
     args::{ConfigArgs, EachArgs},
     config::parse_setting,
@@ -86,9 +90,8 @@ pub fn reset_clock(args: CallArgs) -> Result<(), Failure> {
 /// Sends any command to each shard.
 pub fn each(EachArgs { mut command, only, call }: EachArgs) -> Result<(), Failure> {
     if let Some(last) = command.last_mut().filter(|last| *last == "-") {
-        let unreadable =
-            |error| Failure::new(format_args!("cannot read the last argument from stdin: {error}"));
-        *last = io::read_to_string(io::stdin()).map_err(unreadable)?;
+        let text = input::read_bytes(input::decode(io::stdin()), request_bytes_max());
+        *last = text.and_then(input::utf8).map_err(unreadable_stdin)?;
     }
     let words: Vec<&str> = command.iter().map(String::as_str).collect();
     let done =

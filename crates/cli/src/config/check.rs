@@ -9,7 +9,7 @@ use std::{
 };
 
 use pontoon_cli_support::{
-    login::{self, SECRET_BYTES_MAX},
+    login,
     terminal::units::{ByteSize, HumanDuration},
 };
 use pontoon_kv::{MemberPurpose, NodeId};
@@ -27,6 +27,8 @@ use super::{RawSettings, members};
 /// attacker, for example at an outdated address, the attacker gets a MAC to test guesses against
 /// offline.
 const SECRET_BYTES_MIN: usize = 16;
+/// Maximum length of the password, and of all secrets together. A longer file is the wrong one.
+const SECRET_BYTES_MAX: usize = 1024;
 
 /// Applies the defaults and validates all settings, without changing the data directory or opening
 /// a port.
@@ -40,6 +42,9 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         .clone()
         .filter(|path| !path.as_os_str().is_empty())
         .ok_or("no data directory given: set --data DIR")?;
+    if data.starts_with("~") {
+        return Err("only a shell expands the ~ in the data directory: use its full path".to_string());
+    }
     let defaults = defaults(&raw, data.clone())?;
     let listen = address("--listen", raw.listen.clone().unwrap_or(defaults.listen), true)?;
     let (node, initial_members, peer_listen) = initial_members(&raw, defaults.peer_listen)?;
@@ -280,7 +285,8 @@ fn cluster_secrets(
     peer_listen: &str,
     has_password: bool,
 ) -> Result<String, String> {
-    let given = secret("secret", raw.secret.clone(), raw.secret_file.as_deref(), SECRET_BYTES_MIN)?;
+    let given =
+        secret("secret", raw.secret.clone(), raw.secret_file.as_deref(), login::secrets, SECRET_BYTES_MIN)?;
     if let Some(line) =
         given.iter().flat_map(|given| given.lines()).find(|line| line.len() < SECRET_BYTES_MIN)
     {
@@ -317,7 +323,9 @@ fn password(raw: &RawSettings) -> Result<Option<Reloaded<String>>, String> {
         return Ok(None);
     }
     let files = Vec::from_iter(file.clone());
-    let load = move |_| secret("password", given.clone(), file.as_deref(), 1).map(Option::unwrap_or_default);
+    let load = move |_| {
+        secret("password", given.clone(), file.as_deref(), login::password, 1).map(Option::unwrap_or_default)
+    };
     Reloaded::follow("password", files, load).map(Some)
 }
 
@@ -326,6 +334,7 @@ fn secret(
     name: &str,
     given: Option<String>,
     file: Option<&Path>,
+    parse: fn(&str) -> Result<String, &'static str>,
     bytes_min: usize,
 ) -> Result<Option<String>, String> {
     let length = bytes_min..=SECRET_BYTES_MAX;
@@ -334,9 +343,12 @@ fn secret(
             "{name} (or PONTOON_{}) and --{name}-file are both set: remove one of them",
             name.to_uppercase()
         )),
-        (Some(given), None) => text(&format!("the {name}"), given, length).map(Some),
+        (Some(given), None) => {
+            let given = parse(&given).map_err(|reason| format!("cannot use the {name}: {reason}"))?;
+            text(&format!("the {name}"), given, length).map(Some)
+        }
         (None, Some(path)) => {
-            let read = login::read(path).map_err(|error| format!("--{name}-file: {error}"))?;
+            let read = login::read(path, parse).map_err(|error| format!("--{name}-file: {error}"))?;
             text(&format!("--{name}-file"), read, length).map(Some)
         }
         (None, None) => Ok(None),

@@ -1,15 +1,16 @@
 //! The configuration file: TOML, with the flags' names as keys.
 
-use std::{fs, ops::Range, path::Path};
+use std::{ops::Range, path::Path};
 
 use clap::Args;
 use pontoon_kv::Setting;
+use pontoon_net::input;
 
 use super::{RawSettings, limits::GivenLimits};
 
 /// Reads a configuration file. Errors are user-facing messages.
 pub fn read(path: &Path) -> Result<RawSettings, String> {
-    let text = fs::read_to_string(path)
+    let text = input::read_text(path)
         .map_err(|error| format!("cannot read the configuration file {}: {error}", path.display()))?;
     let table: toml::Table = text.parse().map_err(|error| malformed(path, &text, &error))?;
     let known = keys();
@@ -33,9 +34,16 @@ fn keys() -> Vec<String> {
         .collect()
 }
 
+/// Describes an error without the offending value, which may be a password.
 fn malformed(path: &Path, text: &str, error: &toml::de::Error) -> String {
     let at = error.span().map_or(0, |Range { start, .. }| start.min(text.len()));
     let line = text.as_bytes()[..at].iter().filter(|byte| **byte == b'\n').count() + 1;
     let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
+    let message = match message.rsplit_once(", expected ") {
+        // Anything without quotes is read as a number or a Boolean.
+        Some((_, "nothing" | "a string" | "path string")) => "text must be in quotes".to_string(),
+        Some((_, expected)) if message.starts_with("invalid type") => format!("expected {expected}"),
+        _ => message,
+    };
     format!("{}, line {line}: {message}", path.display())
 }

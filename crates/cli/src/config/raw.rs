@@ -2,10 +2,11 @@
 //!
 //! To add a setting, add a row to the table and copy its value into [`Settings`] in `check.rs`.
 
-use std::{path::PathBuf, sync::LazyLock};
+use std::{env, path::PathBuf, sync::LazyLock};
 
 use clap::ValueEnum;
 use pontoon_cli_support::{
+    args::list_item,
     login::from_environment,
     terminal::units::{ByteBound, ByteSize, HumanDuration},
 };
@@ -53,7 +54,7 @@ macro_rules! settings {
             // These two have no flag, because every user can see flags in the process list.
             #[arg(skip = from_environment("PONTOON_PASSWORD"))]
             pub password: Option<String>,
-            #[arg(skip = from_environment("PONTOON_SECRET"))]
+            #[arg(skip = env::var("PONTOON_SECRET").ok())]
             pub secret: Option<String>,
             #[command(flatten)]
             #[serde(skip)]
@@ -93,7 +94,9 @@ settings! {
         admin_listen: Option<String> { value_name = "HOST:PORT" } = "none";
         /// Additional host names that browsers may use to open the console. IP addresses,
         /// localhost, and the hosts that this server listens on or advertises are always allowed.
-        admin_names: Option<Vec<String>> { value_name = "NAME,...", value_delimiter = ',' };
+        admin_names: Option<Vec<String>> {
+            value_name = "NAME,...", value_delimiter = ',', value_parser = list_item::<String>
+        };
         /// Allow browsers on other machines to use the console without TLS. Passwords and data then
         /// cross the network unencrypted.
         admin_login_without_tls: bool;
@@ -131,12 +134,16 @@ settings! {
     "Cluster membership" {
         /// Peer addresses of one or more members of the cluster to join. After joining, the server
         /// uses them to find members that have moved.
-        join: Option<Vec<String>> { value_name = "HOST:PORT,...", value_delimiter = ',' };
+        join: Option<Vec<String>> {
+            value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = list_item::<String>
+        };
         /// Peer addresses of all servers, including this one, in the same order on every server. If
         /// none of them has data, they bootstrap a cluster once they are all running. Otherwise, a
         /// server without data joins the others. Use this when all servers start the same way, as
         /// in Kubernetes.
-        peers: Option<Vec<String>> { value_name = "HOST:PORT,...", value_delimiter = ',' };
+        peers: Option<Vec<String>> {
+            value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = list_item::<String>
+        };
         /// With --peers, wait instead of creating an empty cluster if no server has data. Set this
         /// once the cluster is running, so that losing every disk can't go unnoticed.
         no_new_cluster: bool;
@@ -162,9 +169,10 @@ settings! {
         /// File containing the shared secret (at least 16 characters) that members use to
         /// authenticate each other. Required if other machines can reach a member, or if clients
         /// need a password. A single server on a loopback address may have a password without a
-        /// secret, but then no other server can join it. Every line of the file is accepted as a
-        /// secret, so you can rotate secrets without downtime. Alternatively, put the secret itself
-        /// in `PONTOON_SECRET` or the configuration key `secret`.
+        /// secret, but then no other server can join it. Every line of the file, except for
+        /// comments, is accepted as a secret, so you can rotate secrets without downtime.
+        /// Alternatively, put the secret itself in `PONTOON_SECRET` or the configuration key
+        /// `secret`.
         secret_file: Option<PathBuf> { value_name = "FILE" } = "the systemd credential `secret`";
     }
 

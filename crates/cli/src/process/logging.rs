@@ -132,7 +132,7 @@ fn json_line(message: &str) -> String {
 }
 
 fn directives(level: &str) -> String {
-    let is_level = !level.contains(['=', ',']);
+    let is_level = !level.is_empty() && !level.contains(['=', ',']);
     let (level, others) = if is_level { (level, "") } else { (DEFAULT, level) };
     format!("warn,audit=info,pontoon={level},{others}").trim_end_matches(',').to_string()
 }
@@ -144,6 +144,7 @@ mod tests {
     #[test]
     fn a_level_applies_to_pontoon_and_not_to_libraries() {
         assert_eq!(directives("debug"), "warn,audit=info,pontoon=debug");
+        assert_eq!(directives(""), directives(DEFAULT));
         assert_eq!(directives("raft_engine=info"), "warn,audit=info,pontoon=info,raft_engine=info");
     }
 

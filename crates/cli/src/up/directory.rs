@@ -19,6 +19,7 @@ use std::{
 };
 
 use pontoon_cli_support::login::random_hex;
+use pontoon_net::input;
 use pontoon_resp::cluster::{ShardId, Slot};
 use serde::{Deserialize, Serialize};
 
@@ -313,7 +314,7 @@ fn save(dir: &Path, cluster: &Cluster) -> Result<(), DirectoryError> {
 }
 
 fn read(path: &Path) -> Result<Cluster, DirectoryError> {
-    let text = fs::read_to_string(path).map_err(io("read", path))?;
+    let text = input::read_text(path).map_err(io("read", path))?;
     let corrupt = |error: toml::de::Error| DirectoryError::Corrupt {
         path: path.to_path_buf(),
         reason: error.message().to_string(),

@@ -363,21 +363,30 @@ fn parse_number(text: &str) -> Option<u64> {
     text.parse().ok().filter(|value: &u64| value.to_string() == text)
 }
 
-/// Parses a size with the units of Redis, where `1mb` is 1 MiB, or with binary units.
-fn parse_size(text: &str) -> Option<u64> {
+/// Parses a size in a flag, a file or `CONFIG SET`, such as `100mb` or `1.5 GiB`. As in Redis, `1m`
+/// is a million bytes and `1mb` is 1 MiB, in upper or lower case.
+pub fn parse_size(text: &str) -> Option<u64> {
     let number = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-    let factor = match &*text[number.len()..].to_ascii_lowercase() {
+    let factor: u64 = match &*text[number.len()..].to_ascii_lowercase() {
         "" | "b" => 1,
         "k" => 1_000,
         "m" => 1_000_000,
         "g" => 1_000_000_000,
-        "kb" | "kib" => 1 << 10,
-        "mb" | "mib" => 1 << 20,
-        "gb" | "gib" => 1 << 30,
-        "tib" => 1 << 40,
+        "kb" | "ki" | "kib" => 1 << 10,
+        "mb" | "mi" | "mib" => 1 << 20,
+        "gb" | "gi" | "gib" => 1 << 30,
+        "tb" | "ti" | "tib" => 1 << 40,
         _ => return None,
     };
-    parse_number(number)?.checked_mul(factor)
+    let number = number.trim_end();
+    // Without a unit, a point is more likely to separate thousands.
+    let (whole, fraction) = number.split_once('.').filter(|_| factor > 1).unwrap_or((number, ""));
+    let digits = format!("{whole}{fraction}");
+    if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
+        return None;
+    }
+    let scaled = digits.parse::<u128>().ok()?.checked_mul(factor.into())?;
+    (scaled / 10_u128.checked_pow(fraction.len().try_into().ok()?)?).try_into().ok()
 }
 
 impl Default for Limits {

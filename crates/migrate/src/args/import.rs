@@ -3,7 +3,7 @@
 use std::{ffi::OsString, path::PathBuf};
 
 use clap::Args;
-use pontoon_cli_support::args::CallArgs;
+use pontoon_cli_support::args::{CallArgs, list_item};
 
 use super::SourceArgs;
 
@@ -35,7 +35,8 @@ pub struct ImportArgs {
     #[arg(long, conflicts_with = "end")]
     pub skip_unsupported: bool,
     /// Import only these databases [default: all]
-    #[arg(long, value_name = "N,...", value_delimiter = ',', conflicts_with = "end")]
+    #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = list_item::<u64>)]
+    #[arg(conflicts_with = "end")]
     pub databases: Vec<u64>,
     /// Copy key by key, for a source that doesn't allow replicas. Stop all writes to it first
     #[arg(long, conflicts_with = "end")]

@@ -6,6 +6,7 @@ use std::{
 };
 
 use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_net::input;
 
 /// The files of one server, in the order in which Redis loads them.
 pub(crate) type Shard = Vec<PathBuf>;
@@ -31,7 +32,7 @@ fn shard(path: &Path) -> Result<Shard, String> {
     } else {
         return Ok(vec![path.to_path_buf()]);
     };
-    let text = fs::read_to_string(&manifest).map_err(|error| error.to_string())?;
+    let text = input::read_text(&manifest).map_err(|error| error.to_string())?;
     let names =
         parse_manifest(&text).ok_or("the manifest is corrupt: have Redis save an RDB file instead")?;
     Ok(names.into_iter().map(|name| manifest.with_file_name(name)).collect())
@@ -39,8 +40,10 @@ fn shard(path: &Path) -> Result<Shard, String> {
 
 fn find_manifest(directory: &Path) -> Option<PathBuf> {
     let paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
+    // macOS keeps the attributes of a copied file in `._NAME`.
+    let is_manifest = |name: &str| name.ends_with(".manifest") && !name.starts_with("._");
     let mut manifests =
-        paths.filter(|path| path.extension().is_some_and(|extension| extension == "manifest"));
+        paths.filter(|path| is_manifest(&path.file_name().unwrap_or_default().to_string_lossy()));
     manifests.next().filter(|_| manifests.next().is_none())
 }
 

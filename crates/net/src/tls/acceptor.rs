@@ -141,7 +141,8 @@ impl Acceptor {
         let limit = if may_be_plain { Duration::MAX } else { HANDSHAKE_TIMEOUT };
         if in_time(limit, is_offered(&stream)).await? {
             let accepted = self.handshake(stream).await;
-            let accepted = accepted.map_err(|error| io::Error::other(format!("TLS: {error}")))?;
+            let accepted =
+                accepted.map_err(|error| io::Error::other(format!("TLS: {}", tls::explain(error))))?;
             let chain = accepted.get_ref().1.peer_certificates();
             let certificate = chain.and_then(|chain| self.clients.add(address.ip(), chain));
             return Ok(Accepted::Tls(Box::new(accepted), certificate));
@@ -188,7 +189,7 @@ fn load(
         None => config.with_no_client_auth(),
     };
     let config = config.with_single_cert(certificates, key.read(tls::private_key)?);
-    let config = Arc::new(config.map_err(|error| key.error(error))?);
+    let config = Arc::new(config.map_err(|error| key.error(tls::explain(error)))?);
     if !covers_address {
         tracing::warn!(
             advertised,

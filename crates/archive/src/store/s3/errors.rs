@@ -11,7 +11,7 @@ use std::{
 use object_store::Error;
 use pontoon_cli_support::remote::connection::is_unknown_issuer;
 
-use crate::store::COLD;
+use crate::store::{COLD, credentials};
 
 const CREDENTIALS: &str = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and their permissions";
 
@@ -91,7 +91,7 @@ fn explain(error: &Error, kind: ErrorKind, advice: &str) -> io::Error {
     if let Some(cause) = cause.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
         text = format!("{text}: {cause}");
     }
-    io::Error::new(kind, format!("{advice} ({})", text.replace('\n', " ")))
+    io::Error::new(kind, format!("{advice} ({})", credentials::redact(&text).replace('\n', " ")))
 }
 
 fn status(message: &str) -> Option<u16> {

@@ -40,7 +40,7 @@ pontoon serve --config pontoon.toml    # contains: data = "/var/lib/pontoon"
 Flags override environment variables, which override the file. A key in the file is the flag's name without the leading dashes.
 To turn on a flag that takes no value, set its key or variable to `true`.
 
-Sizes are in bytes unless you add a unit: `KiB`, `MiB` or `GiB`, or `kB`, `MB` or `GB` for powers of 1000.
+Sizes are in bytes unless you add a unit: `KiB`, `MiB` or `GiB`. As in Redis, `kb`, `mb` and `gb` mean the same in either case, while `k`, `m` and `g` are powers of 1000.
 Durations always need a unit: `ms`, `s`, `m`, `h` or `d`.
 
 Server settings take effect when the server starts, whereas you can change [cluster settings](#cluster-settings) at run time.

@@ -1,0 +1,67 @@
+//! Turns clap's errors into one line, which repeats no argument that may be a secret.
+
+use std::error::Error;
+
+use clap::error::{ContextKind, ErrorKind};
+use pontoon_kv::Setting;
+
+/// Parts of the names of arguments that may get a key or a password, if only by mistake.
+const SECRET_NAMES: [&str; 4] = ["FILE", "KEY", "URL", "--servers"];
+
+/// Maximum length of an unknown flag that is repeated. A longer one may be a secret.
+const FLAG_BYTES_MAX: usize = 32;
+
+/// Shortens clap's error to one line.
+pub fn usage_error(error: &clap::Error) -> String {
+    let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
+    let argument = context(ContextKind::InvalidArg);
+    let line = match error.kind() {
+        ErrorKind::ValueValidation if SECRET_NAMES.iter().any(|name| argument.contains(name)) => {
+            let reason = error.source().map(ToString::to_string).unwrap_or_default();
+            format!("invalid value for '{argument}': {reason}")
+        }
+        // The shell splits a key or password with blanks into several arguments.
+        ErrorKind::UnknownArgument if !is_flag(&argument) => {
+            "unexpected argument, which isn't shown in case it's a secret: put values with blanks in \
+             quotes, and -- before a key or value that starts with a dash"
+                .to_string()
+        }
+        ErrorKind::UnknownArgument => {
+            if let Some(name) = argument.strip_prefix("--")
+                && Setting::find(name.as_bytes()).is_none()
+                && let Some(advice) = Setting::advice_for(name)
+            {
+                return format!("unknown flag {argument}: {advice}");
+            }
+            // clap would suggest sending a flag of `redis-cli` as a command.
+            let is_shell = context(ContextKind::Usage).contains("pontoon cli");
+            if is_shell && error.get(ContextKind::SuggestedArg).is_none() {
+                format!("`pontoon cli` has no flag {argument}")
+            } else {
+                one_line(error)
+            }
+        }
+        _ => one_line(error),
+    };
+    format!("{line}; see --help")
+}
+
+fn is_flag(argument: &str) -> bool {
+    let is_name =
+        |name: &str| name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'));
+    match argument.strip_prefix("--") {
+        Some(name) => name.len() <= FLAG_BYTES_MAX && is_name(name),
+        None => argument.starts_with('-') && argument.len() == 2,
+    }
+}
+
+fn one_line(error: &clap::Error) -> String {
+    let text = error.render().to_string();
+    let message = text
+        .split("\n\nUsage:")
+        .next()
+        .and_then(|text| text.split("\n\nFor more").next())
+        .unwrap_or_default();
+    let words: Vec<_> = message.trim_start_matches("error: ").split_whitespace().collect();
+    words.join(" ").replace(" tip: ", "; ")
+}
