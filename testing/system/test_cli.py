@@ -18,7 +18,6 @@ rpush list 1 2 3 4 5 6 7 8 9 10
 lrange list 0 -1
 blpop missing 0.01
 get list
-no such command
 hset hash a 1 b 2
 hgetall hash
 hgetall missing
@@ -39,6 +38,7 @@ exec
 unsubscribe a b
 info modules
 latency doctor
+no such command
 """
 
 

@@ -6,8 +6,8 @@
 //!   prompt ────┘               └─ TCP, as a fallback ────────────► one server
 //! ```
 //!
-//! Commands run one at a time. Nothing in this module ever resends one: retries are left to the
-//! proxy, whose sessions make them safe.
+//! Commands run one at a time, except with `--pipe`. Nothing in this module ever resends one:
+//! retries are left to the proxy, whose sessions make them safe.
 
 mod client;
 mod connection;
@@ -15,29 +15,38 @@ mod connector;
 mod context;
 mod format;
 mod history;
+mod load;
 mod prompt;
+mod script;
 mod syntax;
 mod terminal;
 
 use std::{
-    io::{self, BufRead, IsTerminal, Read},
+    ffi::OsString,
+    io::{self, IsTerminal},
     mem,
+    num::NonZero,
     os::unix::ffi::OsStringExt,
 };
 
 use bytes::Bytes;
-use pontoon_cli_support::terminal::failure::{FAILED, Failure};
-use pontoon_resp::split_line;
+use pontoon_cli_support::terminal::{failure::Failure, output};
+use pontoon_net::input;
+use pontoon_resp::Reply;
 
 use self::{
     client::{Client, Outcome},
     connector::Connector,
-    context::is_command,
-    format::Format,
+    format::{Format, printable},
 };
-use crate::{args::ShellArgs, process::signals::Interrupts};
+use crate::{
+    args::ShellArgs,
+    commands::client::{request_bytes_max, unreadable_stdin},
+    process::signals::Interrupts,
+};
 
-const UNBALANCED_QUOTES: &str = "not executed: a quote is unclosed, or isn't followed by a space";
+const SCAN_COUNT_DEFAULT: u32 = 1000;
+
 const REDIS_CLI_FLAGS: &str = "not executed: instead of redis-cli's -h, -p, -a and -u, use \
     --servers HOST:PORT and PONTOON_PASSWORD. See --help for all options";
 
@@ -49,76 +58,56 @@ pub fn run(mut args: ShellArgs) -> Result<(), Failure> {
     let mut words: Vec<Bytes> =
         mem::take(&mut args.command).into_iter().map(|word| word.into_vec().into()).collect();
     if args.last_from_stdin {
-        let mut last = Vec::new();
-        io::stdin().read_to_end(&mut last).map_err(unreadable)?;
-        words.push(last.into());
+        words.push(input::read_bytes(io::stdin(), request_bytes_max()).map_err(unreadable_stdin)?.into());
     }
     let is_formatted = args.no_raw || !args.raw && io::stdout().is_terminal();
-    let format = if is_formatted { Format::Terminal } else { Format::Raw };
+    let format = match (args.pipe, is_formatted) {
+        (true, _) => Format::Hidden,
+        (false, true) => Format::Terminal,
+        (false, false) => Format::Raw,
+    };
     let connector = Connector::new(args.client, args.timeout.0, args.direct)?;
     let mut client = Client::connect(connector, args.database, format, interrupts.clone())?;
     if !words.is_empty() {
         if let Outcome::Interrupted { .. } = client.execute(&words)? {
             return Err(Failure::silent(client.exit_code_after_interrupt()));
         }
-    } else if io::stdin().is_terminal() {
+    } else if args.scan {
+        scan(&mut client, args.pattern, args.count, format)?;
+    } else if io::stdin().is_terminal() && !args.pipe {
         terminal::attach(&interrupts)?;
         prompt::run(&mut client, args.history_file)?;
     } else {
-        run_lines(&mut client, io::stdin().lock())?;
+        interrupts.defer(|| load::run(&mut client, args.pipe, &interrupts)).0?;
     }
     client.exit_code().map_or(Ok(()), |code| Err(Failure::silent(code)))
 }
 
-/// Executes one command per line. The errors are summarized at the end, because stdout is often
-/// discarded during a load.
-fn run_lines(client: &mut Client, input: impl BufRead) -> Result<(), Failure> {
-    let mut errors = 0;
-    let mut first_error = None;
-    for (number, line) in (1_u64..).zip(input.split(b'\n')) {
-        let stop = |code, reason: &str| {
-            Failure::with_code(code, format!("line {number}: {reason}; the remaining lines were skipped"))
+/// Prints the matching keys, one per line.
+fn scan(
+    client: &mut Client,
+    pattern: Option<OsString>,
+    count: Option<NonZero<u32>>,
+    format: Format,
+) -> Result<(), Failure> {
+    let incomplete = |reason: &str| Failure::new(format_args!("the list of keys is incomplete: {reason}"));
+    let pattern = pattern.map_or(b"*".to_vec(), OsString::into_vec);
+    let count = count.map_or(SCAN_COUNT_DEFAULT, NonZero::get).to_string();
+    let mut request: [Bytes; 6] =
+        ["SCAN".into(), "0".into(), "MATCH".into(), pattern.into(), "COUNT".into(), count.into()];
+    loop {
+        let page = match client.call(&request).map_err(|error| incomplete(&error.to_string()))? {
+            Reply::Array(page) => page,
+            Reply::Error(error) => return Err(incomplete(&printable(error.as_bytes()))),
+            _ => Vec::new(),
         };
-        // The next lines may be the rest of a quoted value, which must not run as commands.
-        let words = split_line(&line.map_err(unreadable)?.into())
-            .map_err(|_| stop(client.exit_code().unwrap_or(FAILED), UNBALANCED_QUOTES))?;
-        if is_exit(&words) {
-            break;
+        let [Reply::Bytes(cursor), Reply::Array(keys)] = &page[..] else {
+            return Err(incomplete("the reply to SCAN is malformed"));
+        };
+        output::write_result(&[&Vec::from_iter(keys.iter().flat_map(|key| format.render(&[], key)))])?;
+        if cursor == "0" {
+            return Ok(());
         }
-        if words.is_empty() {
-            continue;
-        }
-        match client.execute(&words).map_err(|failure| stop(failure.code(), &failure.to_string()))? {
-            Outcome::Succeeded => {}
-            Outcome::FailedFatally(error) => return Err(stop(client.exit_code().unwrap_or(FAILED), &error)),
-            Outcome::Failed(error) => {
-                errors += 1;
-                first_error.get_or_insert_with(|| format!("line {number}: {error}"));
-            }
-            Outcome::Interrupted { answered, .. } => {
-                let reason = match answered.as_deref() {
-                    None => "interrupted and canceled",
-                    Some(Outcome::Failed(error) | Outcome::FailedFatally(error)) => error,
-                    Some(_) => "executed, then interrupted",
-                };
-                return Err(stop(client.exit_code_after_interrupt(), reason));
-            }
-        }
+        request[1] = cursor.clone();
     }
-    match first_error {
-        _ if client.context().is_in_transaction() => {
-            Err(Failure::new("the last transaction was not executed, because the input ended before EXEC"))
-        }
-        None => Ok(()),
-        Some(error) if errors == 1 => Err(Failure::new(format_args!("a command failed on {error}"))),
-        Some(error) => Err(Failure::new(format_args!("{errors} commands failed, the first on {error}"))),
-    }
-}
-
-fn is_exit(words: &[Bytes]) -> bool {
-    is_command(words, "quit") || is_command(words, "exit")
-}
-
-fn unreadable(error: io::Error) -> Failure {
-    Failure::new(format_args!("cannot read from stdin: {error}"))
 }

@@ -30,7 +30,7 @@ fn run_tool(cluster: &Cluster, args: &[&str]) -> Ended {
     Ended::of(pontoon(args).env("PONTOON_SERVERS", cluster.addresses().join(",")))
 }
 
-fn with_input(cluster: &Cluster, args: &[&str], input: &str) -> Ended {
+pub(crate) fn with_input(cluster: &Cluster, args: &[&str], input: impl AsRef<[u8]>) -> Ended {
     fs::write(cluster.path("input"), input).unwrap();
     Ended::of(cli(cluster, args).stdin(File::open(cluster.path("input")).unwrap()))
 }
@@ -102,12 +102,13 @@ fn replies_are_formatted_on_a_terminal_and_raw_in_a_pipe() {
 #[test]
 fn any_error_makes_the_exit_code_nonzero() {
     let cluster = Cluster::start(1, &[]);
-    let load = |input| with_input(&cluster, &[], input);
+    let load = |input: &str| with_input(&cluster, &[], input);
     load("RPUSH list a\nMULTI\nINCR n\nEXEC").expect(0, &[]);
     Ended::of(&mut cli(&cluster, &["get", "list"])).expect(1, &["WRONGTYPE"]);
-    load("PING\nGET list\nNOPE\nECHO last").expect(1, &["last\n", "2 commands failed, the first on line 2"]);
+    load("PING\nGET list\nINCR list\nECHO last")
+        .expect(1, &["last\n", "2 commands failed, the first on line 2"]);
     load("MULTI\nINCR list\nINCR n\nEXEC").expect(1, &["\n2\n", "a command failed on line 4: WRONGTYPE"]);
-    load("MULTI\nINCR n").expect(1, &["the last transaction was not executed"]);
+    load("MULTI\nINCR n").expect(1, &["the transaction from line 1 on was not executed"]);
     load("MULTI\nSET k \"a\nINCR n\nEXEC").expect(1, &["line 2: not executed: a quote is unclosed"]);
     load("CLIENT REPLY OFF\nINCR n").expect(1, &["line 1: not executed"]);
     Ended::of(&mut cli(&cluster, &["-n", "99", "incr", "n"])).expect(1, &["SELECT failed"]);
@@ -136,11 +137,17 @@ fn a_load_stops_if_it_cannot_change_its_context() {
         "HELLO 4",
         "MULTI now",
         "WATCH",
-        "MULTI\nSELECT 1\nNOPE\nEXEC",
+        "MULTI\nSELECT 1\nNOPE",
+        "SELCT 3",
+        "PING\n\u{feff}SELECT 3",
+        "CLIENT SELECT 3",
+        "RENAME kept",
+        "SET k v NOPE",
+        "DEL k\rSELECT 3",
         "WATCH w\nSET w 1\nMULTI\nSELECT 1\nEXEC",
     ] {
         let line = format!("line {}: ", lines.lines().count());
-        with_input(&cluster, &[], &format!("{lines}\nFLUSHDB")).expect(1, &[&line, "lines were skipped"]);
+        with_input(&cluster, &[], format!("{lines}\nFLUSHDB")).expect(1, &[&line, "lines were skipped"]);
         assert_eq!(cluster.connect(1).ask("GET kept"), bulk("1"), "{lines}");
     }
     with_input(&cluster, &[], "MULTI\nSELECT 16\nFLUSHDB\nEXEC").expect(1, &["line 2: not executed"]);
@@ -292,6 +299,7 @@ fn the_connection_flags_of_redis_cli_are_refused() {
         let ended = run(&[&["cli"], flags].concat());
         assert!(!ended.expect(1, &["--servers"]).text().contains("secret"), "{}", ended.text());
     }
+    run(&["cli", "--csv", "ping"]).expect(1, &["has no flag --csv"]);
     run(&["cli", "--help"]).expect(0, &["--servers"]);
 }
 

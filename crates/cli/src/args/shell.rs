@@ -1,6 +1,6 @@
 //! The options of `pontoon cli`.
 
-use std::{ffi::OsString, path::PathBuf};
+use std::{ffi::OsString, num::NonZero, path::PathBuf};
 
 use clap::{ArgAction, Args};
 use pontoon_cli_support::{args::ClientArgs, terminal::units::HumanDuration};
@@ -20,6 +20,8 @@ Examples:
   pontoon cli
   pontoon cli -n 1 lrange jobs 0 9
   pontoon cli <commands.txt
+  pontoon cli --pipe <data.resp
+  pontoon cli --scan --pattern 'user:*'
   pontoon cli -x script load <script.lua
   pontoon cli --direct --servers 127.0.0.1:7002 info raft
 
@@ -36,6 +38,19 @@ pub struct ShellArgs {
     /// Read the command's last argument from stdin
     #[arg(short = 'x', long, requires = "command")]
     pub last_from_stdin: bool,
+    /// Load commands from stdin in a pipeline, either in the Redis protocol or one per line. Only
+    /// errors and a summary are printed
+    #[arg(long, conflicts_with_all = ["command", "scan"])]
+    pub pipe: bool,
+    /// List the database's keys, using SCAN
+    #[arg(long, conflicts_with = "command")]
+    pub scan: bool,
+    /// With --scan, list only the keys that match a pattern such as 'user:*'
+    #[arg(long, value_name = "PATTERN", requires = "scan")]
+    pub pattern: Option<OsString>,
+    /// With --scan, the number of keys to examine per request [default: 1000]
+    #[arg(long, value_name = "N", requires = "scan")]
+    pub count: Option<NonZero<u32>>,
     /// Print bare values, even on a terminal
     #[arg(long, overrides_with = "no_raw")]
     pub raw: bool,

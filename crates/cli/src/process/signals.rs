@@ -86,10 +86,16 @@ impl Interrupts {
     }
 
     /// Runs `work`, and returns its result together with the signal that arrived meanwhile, if any.
+    /// If calls are nested, the signal stays pending until the outermost one returns.
     pub fn defer<T>(&self, work: impl FnOnce() -> T) -> (T, Option<Signal>) {
-        *self.deferral() = Deferral::Waiting;
+        let is_outermost = matches!(*self.deferral(), Deferral::Off);
+        if is_outermost {
+            *self.deferral() = Deferral::Waiting;
+        }
         let result = work();
-        match std::mem::replace(&mut *self.deferral(), Deferral::Off) {
+        let mut deferral = self.deferral();
+        let last = if is_outermost { std::mem::replace(&mut *deferral, Deferral::Off) } else { *deferral };
+        match last {
             Deferral::Received(signal, _) => (result, Some(signal)),
             Deferral::Off | Deferral::Waiting => (result, None),
         }

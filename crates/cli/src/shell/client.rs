@@ -26,6 +26,11 @@ use crate::process::signals::{INTERRUPTED, Interrupts};
 
 const ABORTED: &str = "the transaction was not executed, because a watched key has changed";
 
+/// How the errors for a command that wasn't understood begin. It may have been meant as a
+/// prerequisite of the next ones, or the input may not be commands at all.
+const NOT_UNDERSTOOD: [&str; 4] =
+    ["ERR unknown command", "ERR unknown subcommand", "ERR wrong number of arguments", "ERR syntax error"];
+
 /// A client that prints its replies on stdout. If its connection ends, the next command opens a new
 /// one with the same user, protocol and database.
 pub struct Client {
@@ -109,9 +114,39 @@ impl Client {
         executed
     }
 
+    /// Sends a request outside a transaction, and returns its reply without printing it.
+    pub fn call(&mut self, words: &[Bytes]) -> io::Result<Reply> {
+        self.connected()?.call(words)
+    }
+
+    /// Sends encoded requests that get one reply each, without waiting for those replies.
+    pub fn send_pipelined(&mut self, requests: &[u8]) -> io::Result<()> {
+        self.connected()?.send_encoded(requests)
+    }
+
+    /// Waits for the outcome of the oldest pipelined request, which is `words`.
+    pub fn receive_pipelined(&mut self, words: &[Bytes]) -> io::Result<Outcome> {
+        loop {
+            let reply = self.connected()?.receive(|| false)?;
+            if let Some(reply) = reply.filter(|reply| !matches!(reply, Reply::Push(_))) {
+                // No other prerequisite is pipelined.
+                let is_prerequisite = is_command(words, "multi");
+                self.context.on_reply(words, &reply);
+                return Ok(self.failure_in(words, &reply, is_prerequisite).unwrap_or(Outcome::Succeeded));
+            }
+        }
+    }
+
+    fn connected(&mut self) -> io::Result<&mut Connection> {
+        self.connection.as_mut().ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+
     fn try_execute(&mut self, words: &[Bytes]) -> Result<Outcome, Failure> {
         if is_command(words, "client|reply") {
             return Err(Failure::new("not executed: this client needs every reply, so omit CLIENT REPLY"));
+        }
+        if self.format == Format::Hidden && Replies::of(words) == Replies::Endless {
+            return Err(Failure::new("not executed: --pipe prints no messages, so it can't subscribe"));
         }
         // The server would notice only during `EXEC`, and run the rest in the current database.
         if self.context.is_in_transaction() && selects_missing_database(words) {
@@ -157,8 +192,10 @@ impl Client {
 
     /// Sends a command and prints its replies. Returns `None` if it was canceled.
     fn exchange(&mut self, connection: &mut Connection, words: &[Bytes]) -> Result<Option<Outcome>, Failure> {
-        let unknown = |error: io::Error| {
-            Failure::with_code(UNKNOWN, format!("the command may have been executed: {error}"))
+        let is_queued = self.context.is_in_transaction() && !is_command(words, "exec");
+        let unknown = |error: io::Error| match is_queued {
+            true => Failure::new(format_args!("not executed: {error}")),
+            false => Failure::with_code(UNKNOWN, format!("the command may have been executed: {error}")),
         };
         let expected = Replies::of(words);
         let is_prerequisite = self.context.is_prerequisite(words);
@@ -188,17 +225,8 @@ impl Client {
             received += 1;
             self.context.on_reply(words, &reply);
             self.print(words, &reply)?;
-            if let Some(error) = error_of(words, &reply) {
-                let code = if ErrorCode::Unknown.begins(error) { UNKNOWN } else { FAILED };
-                self.exit_code = self.exit_code.max(Some(code));
-                // Continuing through an outage would leave gaps that are hard to find.
-                let is_fatal = is_prerequisite || ErrorCode::of(error).is_some_and(ErrorCode::is_retryable);
-                let error = printable(error.as_bytes());
-                return Ok(Some(if is_fatal {
-                    Outcome::FailedFatally(error)
-                } else {
-                    Outcome::Failed(error)
-                }));
+            if let Some(failed) = self.failure_in(words, &reply, is_prerequisite) {
+                return Ok(Some(failed));
             }
             let is_complete = match expected {
                 Replies::One | Replies::Hangup => true,
@@ -209,6 +237,22 @@ impl Client {
                 return Ok(Some(Outcome::Succeeded));
             }
         }
+    }
+
+    /// Returns the outcome of a command that has failed, and raises the exit code.
+    fn failure_in(&mut self, words: &[Bytes], reply: &Reply, is_prerequisite: bool) -> Option<Outcome> {
+        let error = error_of(words, reply)?;
+        let code = if ErrorCode::Unknown.begins(error) { UNKNOWN } else { FAILED };
+        self.exit_code = self.exit_code.max(Some(code));
+        // Continuing through an outage would leave gaps that are hard to find.
+        let is_fatal = is_prerequisite
+            || ErrorCode::of(error).is_some_and(ErrorCode::is_retryable)
+            || matches!(reply, Reply::Error(_))
+                && NOT_UNDERSTOOD.iter().any(|start| error.starts_with(start));
+        // The arguments of a mistyped `AUTH` mustn't end up in a job's error log.
+        let error =
+            printable(error.split(", with args beginning with").next().unwrap_or_default().as_bytes());
+        Some(if is_fatal { Outcome::FailedFatally(error) } else { Outcome::Failed(error) })
     }
 
     /// Prints a reply. A failure says what became of the command, since the reply can't.

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use crate::process::threads;
 
 /// How often a wait checks for an interrupt.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A blocking RESP connection without timeouts, because a command may wait for data indefinitely.
 pub struct Connection {
@@ -47,6 +47,7 @@ impl Connection {
     pub fn proxied(settings: Settings) -> Result<Connection, Failure> {
         let (socket, proxy_socket) = UnixStream::pair().map_err(unusable)?;
         socket.set_read_timeout(Some(POLL_INTERVAL)).map_err(unusable)?;
+        socket.set_write_timeout(Some(POLL_INTERVAL)).map_err(unusable)?;
         let (running, stop) = oneshot::channel();
         let (report, stopped) = bounded(1);
         threads::spawn("pontoon-proxy", move || {
@@ -60,7 +61,7 @@ impl Connection {
     pub fn direct(connection: remote::connection::Connection) -> Result<Connection, Failure> {
         let (socket, tls) = connection.into_parts();
         socket.set_read_timeout(Some(POLL_INTERVAL)).map_err(unusable)?;
-        socket.set_write_timeout(None).map_err(unusable)?;
+        socket.set_write_timeout(Some(POLL_INTERVAL)).map_err(unusable)?;
         Ok(Connection::new(match tls {
             Some(tls) => Stream::Tls(Box::new(StreamOwned::new(tls, socket))),
             None => Stream::Plain(socket),
@@ -97,19 +98,29 @@ impl Connection {
     pub fn send(&mut self, words: &[impl AsRef<[u8]>]) -> io::Result<()> {
         let mut request = BytesMut::new();
         encode_request(words, &mut request);
-        let writer: &mut dyn Write = match &mut self.stream {
-            Stream::Proxied(socket, _) => socket,
-            Stream::Plain(socket) => socket,
-            Stream::Tls(stream) => stream,
-        };
-        writer.write_all(&request)?;
-        writer.flush()
+        self.send_encoded(&request)
+    }
+
+    /// Sends any number of requests. If the other side stops reading them because of unread
+    /// replies, those are buffered for [`receive`](Self::receive).
+    pub fn send_encoded(&mut self, mut requests: &[u8]) -> io::Result<()> {
+        loop {
+            let writer = self.stream.writer();
+            let written =
+                if requests.is_empty() { writer.flush().map(|()| 0) } else { writer.write(requests) };
+            match written {
+                Ok(0) if requests.is_empty() => return Ok(()),
+                Ok(0) => return Err(closed()),
+                Ok(count) => requests = &requests[count..],
+                Err(error) if is_timeout(&error) => while self.read()?.is_some_and(|count| count > 0) {},
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     /// Waits for the next reply. An interrupt cancels a blocking command and returns `None`, unless
     /// the command has already taken data. In that case its reply still arrives.
     pub fn receive(&mut self, is_interrupted: impl Fn() -> bool) -> io::Result<Option<Reply>> {
-        let mut chunk = [0; 16 << 10];
         loop {
             if let Some(reply) = self.parser.parse(&mut self.received).map_err(io::Error::other)? {
                 return Ok(Some(reply));
@@ -118,13 +129,24 @@ impl Connection {
                 self.is_closing = true;
                 self.stream.begin_close()?;
             }
-            match self.stream.read(&mut chunk) {
-                Ok(0) if self.is_closing => return self.stream.confirm_close().map(|()| None),
-                Ok(0) => return Err(io::Error::other("the connection was closed")),
-                Ok(count) => self.received.extend_from_slice(&chunk[..count]),
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-                Err(error) => return Err(error),
+            match self.read()? {
+                Some(0) if self.is_closing => return self.stream.confirm_close().map(|()| None),
+                Some(0) => return Err(closed()),
+                _ => {}
             }
+        }
+    }
+
+    /// Buffers the next bytes and returns their number, or `None` if none have arrived in time.
+    fn read(&mut self) -> io::Result<Option<usize>> {
+        let mut chunk = [0; 16 << 10];
+        match self.stream.read(&mut chunk) {
+            Ok(count) => {
+                self.received.extend_from_slice(&chunk[..count]);
+                Ok(Some(count))
+            }
+            Err(error) if is_timeout(&error) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 }
@@ -135,6 +157,14 @@ impl Stream {
             Stream::Proxied(socket, _) => socket.read(buffer),
             Stream::Plain(socket) => socket.read(buffer),
             Stream::Tls(stream) => stream.read(buffer),
+        }
+    }
+
+    fn writer(&mut self) -> &mut dyn Write {
+        match self {
+            Stream::Proxied(socket, _) => socket,
+            Stream::Plain(socket) => socket,
+            Stream::Tls(stream) => stream,
         }
     }
 
@@ -170,6 +200,14 @@ impl Drop for EmbeddedProxy {
         self.running = None;
         drop(self.stopped.recv());
     }
+}
+
+fn is_timeout(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
+}
+
+fn closed() -> io::Error {
+    io::Error::other("the connection was closed")
 }
 
 fn unusable(error: io::Error) -> Failure {

@@ -23,6 +23,8 @@ pub enum Format {
     Terminal,
     /// Prints each value unchanged, on its own line.
     Raw,
+    /// Prints nothing.
+    Hidden,
 }
 
 impl Format {
@@ -30,15 +32,17 @@ impl Format {
     pub fn render(self, words: &[Bytes], reply: &Reply) -> Vec<u8> {
         let mut out = Vec::new();
         match reply {
+            _ if self == Format::Hidden => {}
             Reply::Bytes(text) | Reply::Verbatim(text)
                 if REPORTS.iter().any(|name| is_command(words, name)) =>
             {
                 out.extend_from_slice(text);
             }
             _ => {
-                match self {
-                    Format::Terminal => write_formatted(reply, 0, &mut out),
-                    Format::Raw => write_raw(reply, &mut out),
+                if self == Format::Terminal {
+                    write_formatted(reply, 0, &mut out);
+                } else {
+                    write_raw(reply, &mut out);
                 }
                 out.push(b'\n');
             }
@@ -47,14 +51,15 @@ impl Format {
     }
 }
 
-/// Escapes invalid UTF-8 and the characters that could control a terminal, except for line breaks
-/// and tabs. Even errors and reports can contain text that another client has chosen.
+/// Escapes invalid UTF-8, invisible characters and those that could control a terminal, except for
+/// line breaks and tabs. Even errors and reports can contain text that another client has chosen.
 pub fn printable(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for (at, character) in chunk.valid().char_indices() {
             let is_spacing = matches!(character, '\n' | '\t') || chunk.valid()[at..].starts_with("\r\n");
-            if character.is_control() && !is_spacing {
+            let is_invisible = matches!(character, '\u{a0}' | '\u{200b}' | '\u{feff}');
+            if is_invisible || character.is_control() && !is_spacing {
                 text.extend(character.to_string().as_bytes().escape_ascii().map(char::from));
             } else {
                 text.push(character);

@@ -5,15 +5,13 @@ use std::{env, io::ErrorKind, mem, path::PathBuf};
 use bytes::Bytes;
 use nix::sys::signal::Signal;
 use pontoon_cli_support::terminal::{failure::Failure, output};
-use pontoon_resp::split_line;
 use rustyline::{CompletionType, Config, Editor, error::ReadlineError, history::MemHistory};
 
 use super::{
-    UNBALANCED_QUOTES,
     client::{Client, Outcome},
     context::is_command,
     history::HistoryFile,
-    is_exit,
+    script::{is_exit, parse_line},
     syntax::Syntax,
     terminal,
 };
@@ -95,9 +93,12 @@ fn run_lines(text: &str, client: &mut Client, history: &mut HistoryFile) -> Resu
 }
 
 fn run_line(line: &str, client: &mut Client, history: &mut HistoryFile) -> Result<Next, Failure> {
-    let Ok(words) = split_line(&Bytes::copy_from_slice(line.as_bytes())) else {
-        Failure::new(UNBALANCED_QUOTES).report();
-        return Ok(Next::SkipAfterError);
+    let words = match parse_line(&Bytes::copy_from_slice(line.as_bytes())) {
+        Ok(words) => words,
+        Err(reason) => {
+            Failure::new(format_args!("not executed: {reason}")).report();
+            return Ok(Next::SkipAfterError);
+        }
     };
     if words.is_empty() {
         return Ok(Next::Continue);

@@ -3,7 +3,7 @@
 use std::{borrow::Cow, collections::BTreeSet};
 
 use bytes::Bytes;
-use pontoon_kv::registry::{BLOCKING, Spec};
+use pontoon_kv::registry::{self, BLOCKING, CommandTree, Spec};
 use pontoon_resp::split_line;
 use pontoon_server::client::command_specs;
 use rustyline::{
@@ -37,6 +37,14 @@ impl Syntax {
     /// Whether the command can wait for data, as `BLPOP` does.
     pub fn may_block(words: &[Bytes]) -> bool {
         find(words).is_some_and(|spec| spec.has(BLOCKING))
+    }
+
+    /// Whether this is a well-formed command on the data, which gets one reply without blocking and
+    /// leaves the connection's state alone. This is quick enough to ask for each command of a load.
+    pub fn is_plain(words: &[Bytes]) -> bool {
+        registry::find(&words[0]).is_some_and(|spec| {
+            !spec.has(BLOCKING) && spec.subcommands().is_empty() && spec.check_arity(words.len() - 1).is_ok()
+        })
     }
 
     /// Whether the command's arguments include another command, as those of `ACL DRYRUN` do.
