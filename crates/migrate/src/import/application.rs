@@ -36,21 +36,21 @@ pub(super) fn warn(source: &Source, known: Option<&[Bytes]>) -> usize {
     warnings.len()
 }
 
+/// Whether this build has a command, ignoring any `|subcommand` in its name.
+pub(super) fn is_command(name: &[u8]) -> bool {
+    let command = name.split(|byte| *byte == b'|').next().unwrap_or(name);
+    registry::find(command).is_some() || registry::RequestPolicy::of_server(command, None).is_some()
+}
+
 fn missing_commands(reader: &mut Reader, known: Option<&[Bytes]>) -> Result<Vec<String>, Failure> {
     let statistics = reader.info("commandstats")?;
     // Real statistics would at least include this connection's own commands.
     if statistics.is_empty() {
         return Err(Failure::new("INFO commandstats is empty"));
     }
-    let exists = |name: &str| {
-        let command = name.split_once('|').map_or(name, |(command, _)| command).as_bytes();
-        match known {
-            Some(known) => known.iter().any(|own| own == name),
-            None => {
-                registry::find(command).is_some()
-                    || registry::RequestPolicy::of_server(command, None).is_some()
-            }
-        }
+    let exists = |name: &str| match known {
+        Some(known) => known.iter().any(|own| own == name),
+        None => is_command(name.as_bytes()),
     };
     let warning = |(field, figures): (&String, &String)| {
         let name = field.strip_prefix("cmdstat_")?.to_lowercase();

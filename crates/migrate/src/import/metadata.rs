@@ -20,14 +20,14 @@ use pontoon_cli_support::{
 };
 use pontoon_kv::{
     Limits, Setting, Unit,
-    acl::{DEFAULT_USER, User, Users},
+    acl::{DEFAULT_USER, RuleError, User, Users},
 };
 use pontoon_resp::{
     Reply,
     cluster::{Pins, Shards},
 };
 
-use super::cluster::ImportClient;
+use super::{application::is_command, cluster::ImportClient};
 use crate::{
     reader::{Reader, quoted, texts, words},
     source::Source,
@@ -37,6 +37,9 @@ const REQUESTS: [&[&str]; 3] = [&["ACL", "LIST"], &["CONFIG", "GET", "*"], &["PO
 
 /// The settings whose default may be too low to load the source's data.
 const DATA_LIMITS: [&str; 4] = ["key-bytes-max", "value-bytes-max", "write-steps-max", "write-memory-max"];
+
+/// The subcommands of `PONTOON` that early builds had as commands of their own.
+const MOVED_COMMANDS: [&[u8]; 6] = [b"backup", b"health", b"members", b"remove", b"transfer", b"upgrade"];
 
 const WITHOUT: &str = "add --data-only to import without users and settings";
 
@@ -121,7 +124,16 @@ fn parse_user(line: &Bytes) -> Result<User, String> {
     let name = words.next().ok_or("unexpected reply to ACL LIST")?;
     let mut user = User::new(line.slice_ref(name));
     for rule in words {
-        user.change(rule).map_err(|error| {
+        let changed = match rule {
+            [sign @ (b'+' | b'-'), command @ ..] if !command.starts_with(b"@") && !is_command(command) => {
+                match MOVED_COMMANDS.contains(&command) {
+                    true => user.change(&[&[*sign][..], b"pontoon|", command].concat()),
+                    false => Err(RuleError::UnknownCommand),
+                }
+            }
+            _ => user.change(rule),
+        };
+        changed.map_err(|error| {
             format!("this build doesn't support the rule {} of user {}: {error}", quoted(rule), quoted(name))
         })?;
     }
