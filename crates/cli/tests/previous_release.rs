@@ -5,9 +5,10 @@
 
 mod tools;
 
-use std::{env, fs, ops::RangeFrom, process::Command, thread};
+use std::{env, fs, ops::RangeFrom, process::Command, sync::LazyLock, thread};
 
 use bytes::Bytes;
+use pontoon_admin::{ServerStatus, from_reply};
 use pontoon_kv::{FeatureLevel, Levels};
 use pontoon_resp::Reply;
 use pontoon_swarm::{Generator, Shape, Target, Words, seeds};
@@ -21,10 +22,16 @@ use crate::{
 };
 
 const NEW: &str = env!("CARGO_BIN_EXE_pontoon");
+
 /// The highest feature level of the previous release.
-const OLD_LEVEL: FeatureLevel = FeatureLevel::SECOND;
-/// Whether there is anything to finalize. If not, a rollback always remains possible.
-const HAS_NEW_LEVEL: bool = OLD_LEVEL.0 < Levels::KNOWN.highest.0;
+static OLD_LEVEL: LazyLock<FeatureLevel> = LazyLock::new(|| {
+    let mut cluster = Cluster::stopped(1, 1, &[]);
+    cluster.set_program(&old());
+    cluster.restart(1);
+    cluster.await_leader();
+    let status: ServerStatus = from_reply(&cluster.connect(1).ask("PONTOON STATUS")).unwrap();
+    FeatureLevel(status.feature_level_max)
+});
 
 /// Runs a command and folds its reply into a key, so that digests cover replies as well as data.
 const RECORD_REPLY: &str = "
@@ -33,14 +40,14 @@ local reply = redis.pcall(unpack(ARGV))
 redis.call('SET', 'replies', redis.sha1hex(before .. cmsgpack.pack(reply)))
 ";
 
-/// Requests for the features of the new level, if there is one, which both versions must refuse
-/// alike before the upgrade.
-const PREMATURE: &[&str] = &[
-    "BF.ADD seen item",
-    "BF.EXISTS seen item",
-    "ACL SETUSER crawler +@bloom",
-    "ACL SETUSER crawler +bf.add",
-    RECORD_EXPIRED,
+/// Requests for the features of each level, which both versions must refuse alike below that level.
+const FEATURES: &[(u32, &str)] = &[
+    (3, "BF.ADD seen item"),
+    (3, "BF.EXISTS seen item"),
+    (3, "ACL SETUSER crawler +@bloom"),
+    (3, "ACL SETUSER crawler +bf.add"),
+    (3, RECORD_EXPIRED),
+    (4, "ACL SETUSER crawler -@timeseries"),
 ];
 
 const RECORD_EXPIRED: &str = "CONFIG SET db9-bytes-max 1mb db9-record-expired yes";
@@ -50,6 +57,11 @@ const SEARCH: [&str; 6] = ["FT.SEARCH", "items", "@color:{red}", "LIMIT", "0", "
 
 fn old() -> String {
     env::var("PONTOON_PREVIOUS_BINARY").expect("testing/upgrade sets this variable")
+}
+
+/// Whether there is anything to finalize. If not, a rollback always remains possible.
+fn has_new_level() -> bool {
+    *OLD_LEVEL < Levels::KNOWN.highest
 }
 
 /// A cluster, and a client behind the previous release's proxy.
@@ -110,12 +122,16 @@ impl Deployment {
     }
 
     fn assert_not_upgraded(&mut self) {
-        assert_eq!(PREMATURE.is_empty(), !HAS_NEW_LEVEL, "list the new level's features in PREMATURE");
+        let premature = Vec::from_iter(FEATURES.iter().filter(|(level, _)| *level > OLD_LEVEL.0));
+        assert_eq!(premature.is_empty(), !has_new_level(), "list the new level's features in FEATURES");
         for id in 1..=3 {
             assert_eq!(self.cluster.figure(id, "raft_feature_level"), Some(OLD_LEVEL.0.into()));
             let mut client = self.cluster.connect(id);
-            assert!(!text(&client.ask("INFO modules")).contains("name=bf,"));
-            for line in PREMATURE {
+            assert_eq!(
+                text(&client.ask("INFO modules")).contains("name=bf,"),
+                OLD_LEVEL.rules().bloom_filters
+            );
+            for (_, line) in &premature {
                 client.error_of(line);
                 assert_eq!(
                     client.pipeline(&[recorded(line.split(' ').map(Bytes::from).collect())]),
@@ -144,7 +160,7 @@ impl Deployment {
         for data in ["restored", "recovered"] {
             let server = SingleServer::start(&self.cluster.path(data), &[]);
             assert_eq!(server.call(&["SET", "new", "version"]), Reply::Ok);
-            assert!(text(&server.call(&["INFO", "raft"])).contains(&format!("feature_level:{OLD_LEVEL}")));
+            assert!(text(&server.call(&["INFO", "raft"])).contains(&format!("feature_level:{}", *OLD_LEVEL)));
             server.stop();
         }
         for name in ["before", "restored", "recovered", "archive"] {
@@ -176,7 +192,7 @@ fn a_cluster_upgrades_rolls_back_and_upgrades_again() {
         }
     }
     deployment.check_ways_back();
-    if HAS_NEW_LEVEL {
+    if has_new_level() {
         let is_named = || deployment.tool(NEW, "doctor --json").stdout.contains("outdated-archiver");
         deployment.cluster.wait_until("the doctor names the old archiver", is_named);
         deployment.tool(NEW, "upgrade").expect(1, &["restart every archiver"]);
@@ -221,7 +237,7 @@ fn a_cluster_upgrades_rolls_back_and_upgrades_again() {
         assert_eq!(restored.call(&["GET", "replies"]), bulk(&text(&deployment.client.ask("GET replies"))));
     }
 
-    if HAS_NEW_LEVEL {
+    if has_new_level() {
         deployment.tool(old, "verify after").expect(1, &["run a newer version"]);
         let cluster = &mut deployment.cluster;
         cluster.terminate(2);
@@ -242,6 +258,25 @@ fn a_new_cluster_with_an_old_member_keeps_the_old_level() {
     deployment.assert_not_upgraded();
     deployment.install(3, NEW);
     deployment.assert_not_upgraded();
+}
+
+#[test]
+#[ignore = "testing/upgrade runs it with earlier releases"]
+fn a_stopped_cluster_opens_in_the_new_version() {
+    let mut cluster = Cluster::stopped(3, 3, &[]);
+    for (count, program) in (1..).zip([&old(), NEW]) {
+        cluster.set_program(program);
+        cluster.restart_all();
+        let leader = cluster.await_leader();
+        assert_eq!(cluster.connect(leader).ask("INCR starts"), Reply::Integer(count));
+        cluster.kill_all();
+    }
+    cluster.restart_all();
+    cluster.await_leader();
+    let servers = cluster.addresses().join(",");
+    Ended::of(Command::new(NEW).args(["upgrade", "--servers", &servers])).expect(0, &[]);
+    cluster.assert_states_equal();
+    assert_eq!(cluster.figure(1, "raft_feature_level"), Some(Levels::KNOWN.highest.0.into()));
 }
 
 /// Plants the smallest possible change, one letter of an error reply, in a copy of the new binary.
