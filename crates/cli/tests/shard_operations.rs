@@ -318,7 +318,7 @@ fn export_and_import_route_each_key_to_its_shard() {
     let file = old.path("dump.rdb");
     old.run_at(2, &["export", name(&file), "--for", "redis-8.8"])
         .expect(0, &["exported 2 shards", "40 keys"]);
-    new.run_at(2, &["import", "redis://127.0.0.1:1"]).expect(1, &["only a single-shard cluster can follow"]);
+    new.run_at(2, &["import", "redis://127.0.0.1:1"]).expect(1, &["only a single shard can follow"]);
     new.run_at(2, &["import", name(&file)]).expect(0, &["imported 40 keys"]);
     new.run_at(1, &["import", name(&file)]).expect(0, &["has already finished"]);
     assert_values(&ports(&new), "moved");

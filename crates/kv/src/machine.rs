@@ -37,8 +37,15 @@ use crate::{
     WaitKey,
     codec::Encoding,
     data::{
-        counts::Counts, databases::Databases, expiry::ExpiryIndex, import::Import, index::Catalog,
-        overlay::Overlay, read_ahead::QueueWindows, reaper::Reaper, usage::Features,
+        counts::Counts,
+        databases::Databases,
+        expiry::ExpiryIndex,
+        import::{Import, Scope},
+        index::Catalog,
+        overlay::Overlay,
+        read_ahead::QueueWindows,
+        reaper::Reaper,
+        usage::Features,
     },
     exec::{
         acl::Users,
@@ -78,8 +85,8 @@ pub struct Machine<S> {
     sessions: Sessions,
     databases: Databases,
     indexes: Catalog,
-    /// Whether an import is open.
-    is_importing: bool,
+    /// The scope of the open import.
+    import: Option<Scope>,
     expiry: ExpiryIndex,
     reaper: Reaper,
     slow_steps: SlowSteps,
@@ -131,8 +138,8 @@ impl<S: Store> Machine<S> {
         let sessions = Sessions::load(&store)?;
         let databases = Databases::load(&store)?;
         let indexes = Catalog::load(&store)?;
-        let is_importing = Import::is_open_in(&store)?;
-        let expiry = ExpiryIndex::load(&store)?;
+        let import = Import::open_in(&store)?;
+        let expiry = ExpiryIndex::load(&store, import)?;
         let reaper = Reaper::load(&store)?;
         let slow_steps = SlowSteps::load(&store)?;
         Ok(Machine {
@@ -143,7 +150,7 @@ impl<S: Store> Machine<S> {
             sessions,
             databases,
             indexes,
-            is_importing,
+            import,
             expiry,
             reaper,
             slow_steps,
@@ -232,7 +239,7 @@ impl<S: Store> Machine<S> {
     }
 
     fn next_due_ms(&self) -> u64 {
-        let expiry_ms = if self.is_importing { u64::MAX } else { self.expiry.next_ms() };
+        let expiry_ms = if self.import == Some(Scope::Cluster) { u64::MAX } else { self.expiry.next_ms() };
         expiry_ms.min(self.indexes.next_work_ms())
     }
 
@@ -445,7 +452,7 @@ impl<S: Store> Machine<S> {
         state.time_us = self.applied.time_us;
         state.clock = self.members.clock;
         state.level = self.applied.level;
-        state.is_importing = self.is_importing;
+        state.import = self.import;
         state.outbox.select_events(self.members.limits.event_flags());
         state.expired.databases = self.members.limits.recording_databases;
         state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());
@@ -502,7 +509,7 @@ impl<S: Store> Machine<S> {
         let slots_before = mem::replace(&mut self.databases, state.databases).own.slots;
         self.indexes = mem::take(&mut state.indexes).finish();
         self.queue_windows = mem::take(&mut state.queue_windows);
-        self.is_importing = state.is_importing;
+        self.import = state.import;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
         self.steps += state.usage.steps;

@@ -51,6 +51,8 @@ pub enum Mutant {
     UndecidedReadSkipsLog,
     /// The cluster clock follows a majority's clocks backward, although it has never jumped.
     ClockGoesBackUnprompted,
+    /// The reaper removes expired keys from a database that is being imported.
+    ImportedKeysExpire,
     /// A lagging cluster clock jumps ahead, although keys were given expiry times in the meantime.
     ClockCatchesUp,
     /// A script's random numbers depend on the script that ran before it.

@@ -1,6 +1,6 @@
 //! `IMPORT`: the state of an import, and its operations.
 
-use pontoon_kv::{Limits, Reply};
+use pontoon_kv::{FeatureLevel, Limits, Reply};
 
 use crate::common::*;
 
@@ -108,6 +108,49 @@ fn other_clients_are_read_only_until_the_import_ends() {
             ("DBSIZE", "0"),
             ("FUNCTION LIST", "Array([])"),
             ("IMPORT BEGIN 2 other source", "Map"),
+        ],
+    );
+}
+
+#[test]
+fn an_import_of_one_database_needs_level_4() {
+    run(
+        &mut Group::at_level(FeatureLevel::THIRD),
+        &[("IMPORT BEGIN 0@7 id source", "ERR value is not an integer")],
+    );
+}
+
+#[test]
+fn no_write_crosses_the_boundary_of_an_imported_database() {
+    const OUTSIDE: &str = "FAILED 0 ERR not executed: this import can change only";
+    run(
+        &mut Group::new(),
+        &[
+            ("SET own 1", "Ok"),
+            (r##"FUNCTION LOAD "#!lua name=l\nredis.register_function('f', function() return 5 end)""##, "l"),
+            ("IMPORT BEGIN 0@0,7 id source", "NOTEMPTY"),
+            ("IMPORT BEGIN 0@16 id source", "ERR"),
+            ("IMPORT BEGIN 0@7 id source", "Map"),
+            // Taking an import over can't widen it.
+            ("IMPORT BEGIN 1 id source", "Map"),
+            ("IMPORT APPLY 2 0 0 a 7 1 FLUSHALL 7 3 SET k v", "Ok"),
+            ("IMPORT APPLY 2 2 0 a 0 2 DEL own", OUTSIDE),
+            ("IMPORT APPLY 2 2 0 a 7 3 MOVE k 0", OUTSIDE),
+            ("IMPORT APPLY 2 2 0 a 7 5 COPY k k DB 0", OUTSIDE),
+            ("IMPORT APPLY 2 2 0 a 7 3 SWAPDB 7 1", OUTSIDE),
+            ("IMPORT APPLY 2 2 0 a 7 2 FUNCTION FLUSH", OUTSIDE),
+            ("IMPORT APPLY 2 2 0 a 7 2 SCRIPT FLUSH", OUTSIDE),
+            ("IMPORT APPLY 2 2 0 a 7 3 EVAL redis.call('SELECT',0)redis.pcall('FLUSHDB') 0", OUTSIDE),
+            ("FLUSHALL", "LOADING"),
+            ("SWAPDB 0 7", "LOADING"),
+            ("BATCH 2 2 INCR own 3 MOVE own 7", "LOADING"),
+            ("EVAL redis.call('INCR','own')redis.call('SELECT',7)redis.pcall('DEL','k') 0", "LOADING"),
+            ("INCR own", "2"),
+            ("EVAL redis.call('SELECT',7)return(redis.call('GET','k')) 0", "v"),
+            ("IMPORT ABORT 2", "Ok"),
+            ("EVAL redis.call('SELECT',7)return(redis.call('DBSIZE')) 0", "0"),
+            ("GET own", "2"),
+            ("FCALL f 0", "5"),
         ],
     );
 }

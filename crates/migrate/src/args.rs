@@ -1,6 +1,7 @@
 //! Command-line options for `pontoon import`, `copy`, `compare` and `export`.
 
 mod import;
+mod mapping;
 mod source;
 
 use std::{ffi::OsString, path::PathBuf};
@@ -8,7 +9,7 @@ use std::{ffi::OsString, path::PathBuf};
 use clap::{Args, ValueEnum};
 use pontoon_cli_support::args::{ClientArgs, list_item};
 
-pub use self::{import::ImportArgs, source::SourceArgs};
+pub use self::{import::ImportArgs, mapping::Mapping, source::SourceArgs};
 
 /// Options for `pontoon copy`.
 #[derive(Debug, Args)]
@@ -69,9 +70,13 @@ pub struct CompareArgs {
     /// Ignore the source's keys of types that Pontoon doesn't support, such as time series
     #[arg(long)]
     pub skip_unsupported: bool,
-    /// Compare only these databases [default: all]
-    #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = list_item::<u64>)]
-    pub databases: Vec<u64>,
+    /// Compare only these databases. 3:7 compares the source's database 3 with Pontoon's database 7
+    /// [default: all]
+    #[arg(long, value_name = "N[:N],...", value_delimiter = ',', value_parser = list_item::<Mapping>)]
+    pub databases: Vec<Mapping>,
+    /// With --databases, ignore the source's function libraries
+    #[arg(long, requires = "databases")]
+    pub skip_functions: bool,
     /// How to connect to the source.
     #[command(flatten)]
     pub source: SourceArgs,

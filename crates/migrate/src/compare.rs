@@ -28,7 +28,7 @@ use pontoon_resp::{ErrorCode, Reply, cluster::ShardId};
 
 use self::summary::Summary;
 use crate::{
-    args::CompareArgs,
+    args::{CompareArgs, Mapping},
     filter::{Filter, Unsupported},
     import::replication_offset,
     reader::{Reader, on_key, quoted},
@@ -81,7 +81,7 @@ struct Counts {
 pub fn run(args: CompareArgs) -> Result<(), Failure> {
     let mut source = Reader::of_source(&Source::new(&args.url, &args.source)?)?;
     let (shards, readers): (Vec<_>, Vec<_>) = Reader::of_shards(&args.client)?.into_iter().unzip();
-    let filter = Filter::new(&args.skip, &args.databases, args.skip_unsupported);
+    let filter = Filter::new(&args.skip, &args.databases, args.skip_unsupported, args.skip_functions)?;
     let mut counts = Counts::default();
     let compared = shards
         .iter()
@@ -115,13 +115,19 @@ fn compare_shard(
     counts: &mut Counts,
 ) -> Result<(), Failure> {
     let mut databases = own.databases()?;
+    if !filter.mappings().is_empty() {
+        let own_keys = |mapping: &Mapping| Some((mapping.source, *databases.get(&mapping.target)?));
+        databases = filter.mappings().iter().filter_map(own_keys).collect();
+    }
     databases.extend(source.databases()?);
     databases.retain(|database, _| !filter.skips_database(*database));
     if source.is_shard()? {
         databases.retain(|database, _| *database == 0 || source.select(*database).is_ok());
     }
     // The keys of a database that Pontoon lacks are counted only once.
-    databases.retain(|database, _| *database < Database::COUNT.into() || shard.id() == ShardId::default());
+    databases.retain(|database, _| {
+        filter.target(*database) < Database::COUNT.into() || shard.id() == ShardId::default()
+    });
     let progress =
         Progress::new("comparing", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
     let mut comparison =
@@ -136,7 +142,8 @@ fn compare_shard(
 impl Comparison<'_> {
     fn compare_database(&mut self, database: u64, keys: u64) -> Result<(), Failure> {
         self.database = database;
-        if database >= Database::COUNT.into() {
+        let target = self.filter.target(database);
+        if target >= Database::COUNT.into() {
             self.counts.differences += keys;
             self.print(&format!(
                 "database {database}: Pontoon has no such database, so {keys} keys are missing"
@@ -144,12 +151,12 @@ impl Comparison<'_> {
             return Ok(());
         }
         self.source.select(database)?;
-        self.own.select(database)?;
+        self.own.select(target)?;
         self.progress.note(format!("database {database}"));
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
             let mut keys = self.source.scan(&mut cursor)?;
-            keys.retain(|key| self.shard.owns(database, key) && !self.filter.skips(database, key));
+            keys.retain(|key| self.shard.owns(target, key) && !self.filter.skips(database, key));
             for (key, (source, own)) in keys.iter().zip(self.summaries(&keys)?) {
                 if !self.skips(&source, &own)
                     && source.difference(&own).or_else(|| source.remark(&own)).is_some()
@@ -262,6 +269,9 @@ impl Comparison<'_> {
     /// Waits until an open import has applied all writes that the source has now.
     fn await_import(&mut self) -> Result<(), Failure> {
         let Some(mut status) = self.own.open_import()? else { return Ok(()) };
+        if !self.filter.mappings().is_empty() && status.is_beside(&self.filter.targets()) {
+            return Ok(());
+        }
         let wanted = self.source.info("replication")?.remove("master_repl_offset");
         let wanted = wanted.and_then(|offset| offset.parse().ok()).unwrap_or(0);
         let mut moved = Instant::now();
@@ -283,12 +293,17 @@ impl Comparison<'_> {
     }
 
     fn compare_functions(&mut self) -> Result<(), Failure> {
+        if self.filter.skips_functions {
+            return Ok(());
+        }
         let source = self.source.libraries()?;
         self.await_import()?;
         let own = self.own.libraries()?;
         for name in source.keys().chain(own.keys()).collect::<BTreeSet<_>>() {
             let difference = match (source.get(name), own.get(name)) {
                 (source, own) if source == own => continue,
+                // It may belong to the users of another database.
+                (None, _) if !self.filter.mappings().is_empty() => continue,
                 (None, _) => "it exists only in Pontoon",
                 (_, None) => "it's missing in Pontoon",
                 _ => "the code differs",

@@ -1,17 +1,22 @@
-//! Excludes keys and databases from an import or comparison.
+//! Excludes keys and databases from an import or comparison, and renumbers databases.
 
 use std::{collections::BTreeMap, ffi::OsString, fmt, os::unix::ffi::OsStrExt};
 
 use indicatif::HumanCount;
+use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_kv::{glob, rdb::CRC64};
+
+use crate::args::Mapping;
 
 #[derive(Debug, Default)]
 pub(crate) struct Filter {
     patterns: Vec<Vec<u8>>,
     /// The databases to include. An empty list includes all of them.
-    databases: Vec<u64>,
+    databases: Vec<Mapping>,
     /// Whether to leave out the values of types that Pontoon lacks, instead of refusing them.
     pub(crate) skips_unsupported: bool,
+    /// Not a part of the fingerprint, so that an import can resume after a conflict of libraries.
+    pub(crate) skips_functions: bool,
 }
 
 /// Counts the keys and commands that `--skip-unsupported` has left out, by their description.
@@ -19,13 +24,40 @@ pub(crate) struct Filter {
 pub(crate) struct Unsupported(BTreeMap<String, u64>);
 
 impl Filter {
-    pub(crate) fn new(patterns: &[OsString], databases: &[u64], skips_unsupported: bool) -> Filter {
+    pub(crate) fn new(
+        patterns: &[OsString],
+        databases: &[Mapping],
+        skips_unsupported: bool,
+        skips_functions: bool,
+    ) -> Result<Filter, Failure> {
+        let collide =
+            |one: &Mapping, other: &Mapping| (one.source == other.source) != (one.target == other.target);
+        if databases.iter().any(|one| databases.iter().any(|other| collide(one, other))) {
+            return Err(Failure::new("--databases names a database twice: give each source its own target"));
+        }
         let patterns = patterns.iter().map(|pattern| pattern.as_bytes().to_vec()).collect();
-        Filter { patterns, databases: databases.to_vec(), skips_unsupported }
+        Ok(Filter { patterns, databases: databases.to_vec(), skips_unsupported, skips_functions })
     }
 
     pub(crate) fn skips_database(&self, database: u64) -> bool {
-        !self.databases.is_empty() && !self.databases.contains(&database)
+        !self.databases.is_empty() && !self.databases.iter().any(|mapping| mapping.source == database)
+    }
+
+    /// The cluster's number for a database of the source. Commands such as `FLUSHALL` arrive in
+    /// excluded databases too, so those map to the first target.
+    pub(crate) fn target(&self, source: u64) -> u64 {
+        let own = self.databases.iter().find(|mapping| mapping.source == source);
+        own.or(self.databases.first()).map_or(source, |mapping| mapping.target)
+    }
+
+    /// The databases of `--databases`. Empty without that option.
+    pub(crate) fn mappings(&self) -> &[Mapping] {
+        &self.databases
+    }
+
+    /// The cluster's side of [`Filter::mappings`].
+    pub(crate) fn targets(&self) -> Vec<u64> {
+        self.databases.iter().map(|mapping| mapping.target).collect()
     }
 
     pub(crate) fn skips(&self, database: u64, key: &[u8]) -> bool {
@@ -40,7 +72,10 @@ impl Filter {
     /// filter.
     pub(crate) fn fingerprint(&self) -> u64 {
         let types = if self.skips_unsupported { " supported" } else { "" };
-        CRC64.checksum(format!("{:?} {:?}{types}", self.patterns, self.databases).as_bytes())
+        let sources: Vec<_> = self.databases.iter().map(|mapping| mapping.source).collect();
+        let targets = self.targets();
+        let targets = if targets == sources { String::new() } else { format!(" into {targets:?}") };
+        CRC64.checksum(format!("{:?} {sources:?}{types}{targets}", self.patterns).as_bytes())
     }
 }
 

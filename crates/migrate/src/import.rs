@@ -1,4 +1,4 @@
-//! `pontoon import`: loads data from Redis or Valkey into an empty cluster.
+//! `pontoon import`: loads data from Redis or Valkey into an empty cluster, or into empty databases.
 //!
 //! ```text
 //!   source ── link ──► spool ─┐    ┌─ values: keys of a snapshot ─┐
@@ -26,6 +26,7 @@ mod files;
 mod follow;
 mod id;
 mod input;
+mod libraries;
 mod link;
 mod load;
 mod metadata;
@@ -79,7 +80,7 @@ fn is_mistyped_url(source: &Path) -> bool {
 ///
 /// # Errors
 ///
-/// Fails if either side is unavailable, the cluster isn't empty, or the data is corrupt,
+/// Fails if either side is unavailable, the target isn't empty, or the data is corrupt,
 /// unsupported or over a limit. An import that has already begun stays open and can be resumed.
 pub fn run(args: ImportArgs) -> Result<(), Failure> {
     if args.sources.iter().any(|source| is_mistyped_url(source)) {
@@ -88,12 +89,16 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     let cluster = ImportClient::new(&args.call)?;
     if args.finish {
         let forced = args.force.then_some(&args.spool);
-        return cluster.into_shards(false)?.each(|cluster| cutover::finish(cluster, forced)).map(drop);
+        return cluster
+            .into_shards(false)?
+            .with_import()?
+            .each(|cluster| cutover::finish(cluster, forced))
+            .map(drop);
     }
     if args.abort {
         return cutover::abort(&mut cluster.into_shards(false)?, &args.spool);
     }
-    let filter = &Filter::new(&args.skip, &args.databases, args.skip_unsupported);
+    let filter = &Filter::new(&args.skip, &args.databases, args.skip_unsupported, args.skip_functions)?;
     let url = args.sources.iter().filter_map(|source| source.to_str()).find(|source| Url::has_scheme(source));
     let Some(url) = url else {
         if args.scan {
@@ -102,6 +107,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         let names: Vec<_> = args.sources.iter().map(|path| path.display().to_string()).collect();
         let source = &names.join(" ");
         let shards = &mut cluster.into_shards(args.check)?;
+        shards.confine(&filter.targets())?;
         let reserved = shards.each(|cluster| if args.check { Ok(()) } else { cluster.reserve(source) });
         let result = reserved.and_then(|_| import_files(shards, &args, &args.sources, source, filter, None));
         return result.inspect_err(|_| shards.release());
@@ -113,14 +119,21 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     }
     let source = &Source::new(url, &args.source)?;
     let shards = &mut cluster.into_shards(args.check)?;
+    shards.confine(&filter.targets())?;
     if shards.clusters.len() > 1 && !args.scan {
         return Err(Failure::new(
-            "nothing was done, because only a single-shard cluster can follow a server: import before \
-             the first split, or stop the writes, and use --scan or an RDB file",
+            "nothing was done, because only a single shard can follow a server: import into a pinned \
+             database with --databases, import before the first split, or stop the writes, and use --scan \
+             or an RDB file",
         ));
     }
+    let is_same = |last: &Status| {
+        last.source == source.to_string()
+            && ImportId::parse(&last.id).and_then(ImportId::server_filter) == Some(filter.fingerprint())
+    };
     let warnings = application::warn(source, shards.clusters[0].command_names().as_deref());
     if args.check {
+        check_target(shards, is_same)?;
         // The spool itself may belong to an import that was interrupted.
         let spool = Spool::open(&args.spool.join("check"))?;
         let result = import_server(shards, &args, source, &spool, filter, None);
@@ -133,8 +146,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         }
         return result;
     }
-    let starts =
-        shards.each(|cluster| prepare(cluster, args.restart, |last| last.source == source.to_string()))?;
+    let starts = shards.each(|cluster| prepare(cluster, args.restart, is_same))?;
     if have_finished(&starts) {
         return copy_remaining_users(&mut shards.clusters[0], &args, source);
     }
@@ -191,7 +203,10 @@ fn import_server(
     }
     let path = spool.path(Spool::SCAN);
     // Without users and settings to copy, resuming doesn't need the source.
-    let needs_plan = !args.data_only && (open.is_none() || spool.path(Spool::METADATA_PENDING).exists());
+    // An import into some databases leaves those alone, because the others share them.
+    let needs_plan = !args.data_only
+        && shards.clusters[0].databases.is_empty()
+        && (open.is_none() || spool.path(Spool::METADATA_PENDING).exists());
     let plan = if needs_plan { Plan::new(source, &mut shards.clusters[0], args.check)? } else { None };
     match open {
         // The file is complete once an import is open, and only that very file can continue it.
@@ -226,11 +241,18 @@ fn import_files(
     let string_bytes_max = plan.map_or(Limits::LARGEST.value_bytes_max, |plan| plan.string_bytes_max);
     let pins = (shards.clusters.len() > 1).then(|| shards.clusters[0].shard.pins);
     let checked = check::run(&files::list(paths)?, filter, &limits, string_bytes_max, on_failure, pins)?;
+    let id = match args.scan {
+        true => ImportId::Scan { filter_fingerprint: filter.fingerprint(), fingerprint: checked.fingerprint },
+        false => ImportId::Files { fingerprint: checked.fingerprint },
+    };
+    let is_same = |other: &Status| ImportId::parse(&other.id) == Some(id);
     if args.check {
+        if !args.scan {
+            check_target(shards, is_same)?;
+        }
+        libraries::check(&mut shards.clusters[0], &checked.final_libraries)?;
         return report_check(&checked);
     }
-    let id = ImportId::Files { fingerprint: checked.fingerprint };
-    let is_same = |other: &Status| ImportId::parse(&other.id) == Some(id);
     let starts = shards.each(|cluster| match prepare(cluster, args.restart, is_same)? {
         Start::At(Some(open)) if !is_same(&open) => Err(is_another(&open)),
         start => Ok(start),
@@ -238,6 +260,7 @@ fn import_files(
     if have_finished(&starts) {
         return Ok(());
     }
+    libraries::check(&mut shards.clusters[0], &checked.final_libraries)?;
     if let Some(plan) = plan {
         plan.raise_limits(&mut shards.clusters[0])?;
     }
@@ -264,6 +287,14 @@ fn import_files(
     }
     if failed > 0 {
         print_line(format_args!("Commands that failed and were skipped: {failed}. See the warnings above."));
+    }
+    Ok(())
+}
+
+/// Fails if the import would find its target in use.
+fn check_target(shards: &mut Shards, is_same: impl Fn(&Status) -> bool) -> Result<(), Failure> {
+    if !shards.is_down {
+        shards.each(|cluster| prepare(cluster, false, &is_same))?;
     }
     Ok(())
 }
@@ -300,12 +331,17 @@ fn prepare(
     restarts: bool,
     is_same: impl Fn(&Status) -> bool,
 ) -> Result<Start, Failure> {
-    match cluster.status()? {
+    let last = cluster.status()?;
+    let occupied = cluster.occupied()?;
+    // A restart empties only the databases of the open import.
+    let would_keep_keys = |open: &Status| occupied.iter().any(|database| open.is_beside(&[*database]));
+    match last {
+        Some(open) if open.has_begun() && restarts && would_keep_keys(&open) => Err(cluster.not_empty()),
         Some(open) if open.has_begun() => Ok(Start::At((!restarts).then_some(open))),
-        _ if cluster.is_empty()? => Ok(Start::At(None)),
+        _ if occupied.is_empty() && !cluster.has_blocking_functions()? => Ok(Start::At(None)),
         Some(last) if last.state == ImportState::Finished && is_same(&last) && !restarts => {
             Ok(Start::Finished(last.source))
         }
-        _ => Err(cluster::not_empty()),
+        _ => Err(cluster.not_empty()),
     }
 }

@@ -304,20 +304,32 @@ impl Reader {
     }
 
     /// Returns the source code of each function library, keyed by name.
-    pub(crate) fn libraries(&mut self) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
-        let library = |library| {
-            let mut fields = fields(library)?;
-            Some((text(fields.remove("library_name")?)?, text(fields.remove("library_code")?)?))
-        };
-        match self.try_call(words(&["FUNCTION", "LIST", "WITHCODE"]))? {
+    pub(crate) fn libraries(&mut self) -> Result<Libraries, Failure> {
+        match self.try_call(words(&LIST_LIBRARIES))? {
             reply if is_unknown(&reply) => Ok(BTreeMap::new()),
-            Reply::Array(libraries) => {
-                let libraries: Option<_> = libraries.into_iter().map(library).collect();
-                libraries.ok_or_else(|| self.unexpected("FUNCTION LIST", &Reply::Nil))
+            reply @ Reply::Array(_) => {
+                libraries(reply).ok_or_else(|| self.unexpected("FUNCTION LIST", &Reply::Nil))
             }
             reply => Err(self.unexpected("FUNCTION LIST", &reply)),
         }
     }
+}
+
+pub(crate) const LIST_LIBRARIES: [&str; 3] = ["FUNCTION", "LIST", "WITHCODE"];
+
+/// The code of each function library, by its name.
+pub(crate) type Libraries = BTreeMap<Bytes, Bytes>;
+
+/// Parses the reply to [`LIST_LIBRARIES`].
+pub(crate) fn libraries(reply: Reply) -> Option<Libraries> {
+    let library = |library| {
+        let mut fields = fields(match library {
+            Reply::Map(pairs) => Reply::Array(pairs.into_iter().flat_map(<[Reply; 2]>::from).collect()),
+            library => library,
+        })?;
+        Some((text(fields.remove("library_name")?)?, text(fields.remove("library_code")?)?))
+    };
+    array(reply)?.into_iter().map(library).collect()
 }
 
 pub(crate) fn select(

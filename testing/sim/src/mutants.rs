@@ -16,6 +16,8 @@ pub enum Test {
     Gray,
     /// Random requests at their smallest sufficient budgets, on warm and cold replicas.
     Budgets,
+    /// An import into one database, beside random requests in others.
+    Tenants,
     Row(&'static str),
     Script(Script),
 }
@@ -75,6 +77,7 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (RenewalCrossesGap, Test::Script(Script::DroppedEvents), 1),
     (UndecidedReadSkipsLog, Test::Script(Script::ExpiringKeys), 1),
     (ClockGoesBackUnprompted, Test::Script(Script::ClockRepair), 1),
+    (ImportedKeysExpire, Test::Tenants, 20),
     (ClockCatchesUp, Test::Seeds, 400),
     (ScriptsShareState, Test::Seeds, 20),
     (LoadingLeavesTraces, Test::Budgets, 100),
@@ -97,6 +100,8 @@ impl Test {
             Test::Budgets => pontoon_swarm::budgets::check(seed)
                 .map(drop)
                 .map_err(|details| Violation::new("replicas agree at any budget", details)),
+            Test::Tenants => pontoon_swarm::tenants::check(seed)
+                .map_err(|details| Violation::new("an import stays inside its databases", details)),
             Test::Row(name) => Row::find(name).expect("the row exists").simulate(seed, trace).map(drop),
             Test::Script(script) => script.run(seed, trace),
         }

@@ -24,6 +24,7 @@ mod repetition;
 mod run;
 mod shape;
 mod sizes;
+pub mod tenants;
 mod waste;
 
 pub use generator::{Generator, Words};

@@ -1,11 +1,12 @@
-//! The operations of an import have the same effect, however late they are.
+//! The operations of an import have the same effect, however late they are, and whatever happens in
+//! other databases.
 
 use bytes::Bytes;
 use pontoon_kv::{
     Applied, CallId, ClusterTime, Command, Database, Entry, Guard, Index, Machine, MemStore, NodeId, Outcome,
     Proposal, Proposals, Reader, Reply, Seq, SessionKind, Term, verify,
 };
-use pontoon_swarm::{Generator, Shape, Syntax, Target, Words, seeds};
+use pontoon_swarm::{Generator, Shape, Syntax, Target, Words, in_parallel, seeds, tenants};
 
 /// A time after all expiries of the generator.
 const LATE: ClusterTime = ClusterTime(1 << 45);
@@ -31,6 +32,11 @@ fn the_clock_has_no_effect_on_imported_commands() {
         expiries += early.1.iter().filter(|(key, _)| key[0] == EXPIRY).count();
     }
     assert!(expiries > 0, "no key has an expiry");
+}
+
+#[test]
+fn an_import_and_the_other_databases_leave_each_other_alone() {
+    in_parallel(seeds(100), |seed| assert_eq!(tenants::check(seed), Ok(()), "seed {seed}"));
 }
 
 /// First bytes of the store keys of head records, and of expiry records. Chunks are in between.

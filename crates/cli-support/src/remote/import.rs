@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use pontoon_admin::name_all;
 use pontoon_resp::Reply;
 
 /// The phase of an import.
@@ -36,6 +37,8 @@ pub struct Status {
     pub offset: u64,
     /// The position in the source to resume from, in a format that only importers understand.
     pub position: String,
+    /// The databases that the import is confined to. Empty if it has the whole cluster.
+    pub databases: Vec<u64>,
 }
 
 impl Status {
@@ -56,7 +59,23 @@ impl Status {
             operations: fields.get("operations")?.parse().ok()?,
             offset: fields.get("offset")?.parse().ok()?,
             position: fields.remove("position")?,
+            databases: fields
+                .remove("databases")
+                .unwrap_or_default()
+                .split(',')
+                .flat_map(str::parse)
+                .collect(),
         })
+    }
+
+    /// Names what the import writes to, as in `database 7`.
+    pub fn target(&self) -> String {
+        name_target(&self.databases)
+    }
+
+    /// Whether the import is confined to databases other than these, of which there is at least one.
+    pub fn is_beside(&self, databases: &[u64]) -> bool {
+        !self.databases.is_empty() && !databases.iter().any(|database| self.databases.contains(database))
     }
 
     /// Whether the import is still in progress, including its cutover.
@@ -69,6 +88,19 @@ impl Status {
     pub fn has_begun(&self) -> bool {
         self.is_open() && !self.id.is_empty()
     }
+}
+
+/// Names an import's databases for a sentence. An empty list stands for the whole cluster.
+pub fn name_target(databases: &[u64]) -> String {
+    if databases.is_empty() { "the cluster".into() } else { name_all("database", databases) }
+}
+
+/// Returns the databases that have keys, according to the reply to `INFO keyspace`.
+pub fn used_databases(keyspace: Reply) -> Vec<u64> {
+    text(keyspace)
+        .lines()
+        .filter_map(|line| line.strip_prefix("db")?.split_once(':')?.0.parse().ok())
+        .collect()
 }
 
 /// Converts a flat array of names and values to a map. Any other reply yields an empty map.

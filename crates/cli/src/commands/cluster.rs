@@ -267,7 +267,11 @@ impl AdminClient {
     pub fn import_note(&mut self) -> String {
         let open = self.call(&["IMPORT", "STATUS"]).ok().and_then(import::Status::from_reply);
         open.filter(import::Status::is_open).map_or(String::new(), |open| {
-            format!("an import of {} is open: clients can't write, and keys don't expire\n", open.source)
+            format!(
+                "an import of {} is open: clients can't write to {}, and keys don't expire there\n",
+                open.source,
+                open.target()
+            )
         })
     }
 

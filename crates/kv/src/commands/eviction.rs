@@ -33,7 +33,7 @@ impl Command {
 fn evict(call: &mut Call) -> Result<Reply, Failure> {
     let quota = call.limits().quotas.of(call.database());
     let mut evicted = 0;
-    if !quota.evicts() || call.are_quotas_suspended()? {
+    if !quota.evicts() || call.is_quota_suspended()? {
         return Ok(Reply::Integer(0));
     }
     for [key, revision] in call.args().as_chunks().0 {

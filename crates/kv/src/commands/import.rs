@@ -5,6 +5,9 @@
 //! arrives. While an import is open, expiry is therefore suspended for imported operations and for
 //! the reaper, and all other writes are refused. Reads still hide expired keys.
 //!
+//! An import whose [`Scope`] is a set of databases does all this only to those, and can't change
+//! anything else.
+//!
 //! Every change to the [`Import`] carries its epoch. Starting, resuming or ending an import
 //! increments the epoch, which fences off earlier importers and their delayed requests.
 
@@ -16,7 +19,7 @@ use crate::{
     Call, Command, CommandError, Database, Encoding, Failure, Reply,
     data::{
         collection::{Kind, Stream},
-        import::{Import, Phase},
+        import::{Import, Phase, Scope},
     },
     exec::spec::*,
     redis::{numbers::parse_unsigned, rdb::StreamPart},
@@ -65,7 +68,7 @@ const SPLITTING: CommandError = CommandError::new(
 
 fn status(call: &mut Call) -> Result<Reply, Failure> {
     let Some(import) = load(call)? else { return Ok(Reply::Nil) };
-    let fields = [
+    let mut fields = vec![
         ("state", Reply::Bytes(import.phase.name().into())),
         ("source", call.text(import.source)?),
         ("id", call.text(import.id)?),
@@ -74,27 +77,34 @@ fn status(call: &mut Call) -> Result<Reply, Failure> {
         ("offset", Reply::length(import.offset)),
         ("position", call.text(import.position)?),
     ];
-    Ok(Reply::Map(fields.map(|(name, value)| (Reply::Bytes(name.into()), value)).into()))
+    if import.scope != Scope::Cluster {
+        let numbers: Vec<_> = import.scope.databases().map(|database| database.to_string()).collect();
+        fields.push(("databases", call.text(numbers.join(",").into())?));
+    }
+    Ok(Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bytes(name.into()), value)).collect()))
 }
 
 /// Replies like `IMPORT STATUS`. The epoch is 0 before the first import. An import with an empty id
 /// only reserves the cluster while the importer gets its data, so any id may replace it.
+/// An importer that takes an import over also takes over its scope.
 fn begin(call: &mut Call) -> Result<Reply, Failure> {
     let [epoch, id, source] = &call.args()[1..] else { unreachable!("the arity is checked") };
     let old = load_to_change(call)?;
-    let epoch = number(epoch)?;
+    let (epoch, scope) = parse_epoch_and_scope(call, epoch)?;
     if old.as_ref().map_or(0, |old| old.epoch) != epoch {
         return Err(FENCED.into());
     }
     if call.system_record(SPLIT, b"")?.is_some() {
         return Err(SPLITTING.into());
     }
-    let (operations, offset, position) = match old.filter(|old| old.phase.is_open()) {
-        Some(old) if old.id == id => (old.operations, old.offset, old.position),
+    let (operations, offset, position, scope) = match old.filter(|old| old.phase.is_open()) {
+        Some(old) if old.id == id && (!id.is_empty() || old.scope == scope) => {
+            (old.operations, old.offset, old.position, old.scope)
+        }
         Some(old) if !old.id.is_empty() => {
             return Err(CommandError::new("ERR not executed: another import is open").into());
         }
-        _ => check_empty(call).map(|()| (0, 0, Bytes::new()))?,
+        _ => check_empty(call, scope).map(|()| (0, 0, Bytes::new(), scope))?,
     };
     let id = id.clone();
     let source = source.clone();
@@ -106,15 +116,36 @@ fn begin(call: &mut Call) -> Result<Reply, Failure> {
         operations,
         offset,
         position,
+        scope,
     });
     status(call)
 }
 
-fn check_empty(call: &mut Call) -> Result<(), Failure> {
-    if call.has_keys()? || call.owns_metadata() && !call.system_names(LIBRARY)?.is_empty() {
-        return Err(CommandError::new("NOTEMPTY not executed: the cluster has keys or functions").into());
+/// Parses `EPOCH` or `EPOCH@DATABASE,...`. The databases aren't arguments of their own, so that
+/// every version can decode the command, and refuses it alike before the upgrade.
+fn parse_epoch_and_scope(call: &Call, text: &[u8]) -> Result<(u64, Scope), CommandError> {
+    match text.iter().position(|byte| *byte == b'@') {
+        Some(at) if call.rules().database_imports => {
+            let mut bits = 0;
+            for database in text[at + 1..].split(|byte| *byte == b',') {
+                bits |= 1 << parse_database(database)?.number();
+            }
+            Ok((number(&text[..at])?, Scope::Databases(bits)))
+        }
+        _ => Ok((number(text)?, Scope::Cluster)),
     }
-    Ok(())
+}
+
+fn check_empty(call: &mut Call, scope: Scope) -> Result<(), Failure> {
+    let has_keys = call.has_keys(scope)?;
+    let error = match scope {
+        Scope::Cluster if has_keys || call.owns_metadata() && !call.system_names(LIBRARY)?.is_empty() => {
+            "NOTEMPTY not executed: the cluster has keys or functions"
+        }
+        Scope::Databases(_) if has_keys => "NOTEMPTY not executed: one of the databases has keys",
+        _ => return Ok(()),
+    };
+    Err(CommandError::new(error).into())
 }
 
 /// Applies a batch of operations. An empty operation only advances the position. On failure, the
@@ -205,19 +236,24 @@ fn finish(call: &mut Call) -> Result<Reply, Failure> {
     if open(call)?.phase != Phase::Cutover {
         return Err(CommandError::new("ERR not executed: IMPORT CUTOVER must come first").into());
     }
-    end(call, Phase::Finished)
+    end(call, Phase::Finished).map(|_| Reply::Ok)
 }
 
 fn abort(call: &mut Call) -> Result<Reply, Failure> {
-    end(call, Phase::Aborted)?;
-    Database::all().try_for_each(|database| call.empty(database))?;
-    if call.owns_metadata() { functions::change(call, functions::remove_all) } else { Ok(Reply::Ok) }
+    let scope = end(call, Phase::Aborted)?;
+    scope.databases().try_for_each(|database| call.empty(database))?;
+    if scope == Scope::Cluster && call.owns_metadata() {
+        functions::change(call, functions::remove_all)
+    } else {
+        Ok(Reply::Ok)
+    }
 }
 
-fn end(call: &mut Call, phase: Phase) -> Result<Reply, Failure> {
+fn end(call: &mut Call, phase: Phase) -> Result<Scope, Failure> {
     let old = open(call)?;
-    call.put_import(&Import { phase, epoch: old.epoch + 1, ..old });
-    Ok(Reply::Ok)
+    let ended = Import { phase, epoch: old.epoch + 1, ..old };
+    call.put_import(&ended);
+    Ok(ended.scope)
 }
 
 /// Returns the open import, provided that its epoch matches the first argument.

@@ -267,6 +267,8 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
     if first == second {
         return Ok(Reply::Ok);
     }
+    call.check_writable(first)?;
+    call.check_writable(second)?;
     let quotas = &call.limits().quotas;
     if quotas.of(first).policy != quotas.of(second).policy && !call.is_imported() {
         return Err(OTHER_POLICY.into());
@@ -477,7 +479,7 @@ fn flushdb(call: &mut Call) -> Result<Reply, Failure> {
 fn flushall(call: &mut Call) -> Result<Reply, Failure> {
     check_flush_options(call)?;
     call.audit(&[]);
-    for database in Database::all() {
+    for database in call.scope().databases() {
         call.empty(database)?;
     }
     Ok(Reply::Ok)

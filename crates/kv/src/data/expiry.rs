@@ -10,19 +10,23 @@
 //!
 //! A hash's earliest field expiry and a stream's leftovers wake the reaper in the same way. See
 //! [`parts`].
+//!
+//! The reaper passes over the expiry records of a database that is being imported, and starts again
+//! from the beginning when the import ends.
 
 mod parts;
 pub(crate) mod stream;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, mem};
 
 use bytes::Bytes;
 
-use super::{overlay::Overlay, reaper, record::Head, removals::Removal};
+use super::{import::Scope, overlay::Overlay, reaper, record::Head, removals::Removal};
 use crate::{
     Database, Limits, ReadAhead, Reader, StoreError,
     data::read_ahead::Probe,
-    store::layout::{corrupt, database_of, expiry_key, parse_expiry_key, user_key},
+    mutants::{Mutant, planted},
+    store::layout::{corrupt, database_of, database_of_expiry, expiry_key, parse_expiry_key, user_key},
 };
 
 /// Cost of removing an expired key, compared with freeing one chunk. The key's head record has to
@@ -64,13 +68,15 @@ pub(crate) struct ExpiryIndex {
     later_ms: u64,
     /// Upper bound of all wake times.
     last_ms: u64,
+    /// The scope of the import whose expiry records the other fields may ignore.
+    import: Option<Scope>,
 }
 
 impl ExpiryIndex {
-    pub(crate) fn load(reader: &dyn Reader) -> Result<ExpiryIndex, StoreError> {
+    pub(crate) fn load(reader: &dyn Reader, import: Option<Scope>) -> Result<ExpiryIndex, StoreError> {
         let first = first_wake(reader, 0, u64::MAX)?;
         let (later_ms, last_ms) = first.map_or((u64::MAX, 0), |first| (first, u64::MAX));
-        Ok(ExpiryIndex { next: start_of(0), soon_ms: BTreeSet::new(), later_ms, last_ms })
+        Ok(ExpiryIndex { next: start_of(0), soon_ms: BTreeSet::new(), later_ms, last_ms, import })
     }
 
     /// Earliest time at which an expiry record may wake the reaper. `u64::MAX`: there is no expiry
@@ -97,15 +103,22 @@ impl ExpiryIndex {
         elapsed_ms: u64,
     ) -> Result<u64, StoreError> {
         let left = (keys_max + state.cleanup.take_expiry_count()).clamp(1, reaper::ENTRY_STEPS_MAX) as usize;
+        if mem::replace(&mut self.import, state.import).is_some_and(|before| Some(before) != state.import) {
+            *self = ExpiryIndex::load(&*state, state.import)?;
+        }
         self.take_wakes(state);
         let after_ms = state.entry.now().0 + 1;
-        if self.next_ms() >= after_ms || state.is_importing {
+        if self.next_ms() >= after_ms || state.import == Some(Scope::Cluster) {
             return Ok(0);
         }
         let find = |from: Bytes, count: usize| {
             let mut found = Vec::new();
             state.scan(&from, &start_of(after_ms), &mut |key, _| {
-                found.push(key);
+                let is_imported =
+                    database_of_expiry(&key).is_some_and(|database| state.is_importing(database));
+                if !is_imported || planted(Mutant::ImportedKeysExpire) {
+                    found.push(key);
+                }
                 found.len() < count
             })?;
             Ok::<_, StoreError>(found)
@@ -144,14 +157,15 @@ impl ExpiryIndex {
     /// Notes the expiry records that the entry has written. Only an import writes wake times
     /// that have passed.
     fn take_wakes(&mut self, state: &mut Overlay<'_>) {
-        for wake_ms in state.cleanup.take_wakes() {
+        for (database, wake_ms) in state.cleanup.take_wakes() {
+            if state.import.is_some_and(|scope| scope.contains(database)) {
+                continue;
+            }
             if wake_ms <= state.entry.now().0 {
                 self.next = start_of(0);
             }
             self.last_ms = self.last_ms.max(wake_ms);
-            if (state.entry.now().0 + 1..state.entry.now().0 + AHEAD_MS).contains(&wake_ms)
-                && !state.is_importing
-            {
+            if (state.entry.now().0 + 1..state.entry.now().0 + AHEAD_MS).contains(&wake_ms) {
                 self.soon_ms.insert(wake_ms);
             } else {
                 self.later_ms = self.later_ms.min(wake_ms);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::{
-    DecodeError, Reader, StoreError,
+    Database, DecodeError, Reader, StoreError,
     codec::{Decoder, Encoding, put_bytes, put_varint},
     store::layout::{IMPORT, SYSTEM, corrupt},
 };
@@ -24,6 +24,29 @@ pub(crate) struct Import {
     pub(crate) offset: u64,
     /// The source position after these operations, opaque to everything but the importer.
     pub(crate) position: Bytes,
+    pub(crate) scope: Scope,
+}
+
+/// The data that belongs to an import while it's open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// All databases, and the functions.
+    Cluster,
+    /// At least one database, with a bit for each. Functions are shared, so they stay outside.
+    Databases(u16),
+}
+
+impl Scope {
+    pub(crate) fn contains(self, database: Database) -> bool {
+        match self {
+            Scope::Cluster => true,
+            Scope::Databases(bits) => bits & (1 << database.number()) != 0,
+        }
+    }
+
+    pub(crate) fn databases(self) -> impl Iterator<Item = Database> {
+        Database::all().filter(move |database| self.contains(*database))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,9 +71,14 @@ impl Phase {
 }
 
 impl Import {
-    pub(crate) fn is_open_in(reader: &dyn Reader) -> Result<bool, StoreError> {
+    /// Loads the scope of the open import, if there is one.
+    pub(crate) fn open_in(reader: &dyn Reader) -> Result<Option<Scope>, StoreError> {
         let import = reader.get(&[SYSTEM, IMPORT])?.map(Import::of_record).transpose()?;
-        Ok(import.is_some_and(|import| import.phase.is_open()))
+        Ok(import.as_ref().and_then(Import::open_scope))
+    }
+
+    pub(crate) fn open_scope(&self) -> Option<Scope> {
+        self.phase.is_open().then_some(self.scope)
     }
 
     pub(crate) fn of_record(record: Bytes) -> Result<Import, StoreError> {
@@ -66,6 +94,9 @@ impl Encoding for Import {
         out.push(self.phase as u8);
         [self.epoch, self.operations, self.offset].into_iter().for_each(|number| put_varint(out, number));
         [&self.id, &self.source, &self.position].into_iter().for_each(|text| put_bytes(out, text));
+        if let Scope::Databases(bits) = self.scope {
+            put_varint(out, bits.into());
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<Import, DecodeError> {
@@ -78,6 +109,13 @@ impl Encoding for Import {
             id: from.bytes()?,
             source: from.bytes()?,
             position: from.bytes()?,
+            scope: match from.remaining() {
+                0 => Scope::Cluster,
+                _ => match u16::try_from(from.varint()?) {
+                    Ok(bits @ 1..) => Scope::Databases(bits),
+                    _ => return Err(DecodeError::Invalid("the import's databases are out of range")),
+                },
+            },
         })
     }
 }

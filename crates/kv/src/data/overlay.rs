@@ -27,6 +27,7 @@ use super::{
     counts::Counts,
     databases::{Databases, Emptied, database_key},
     expiry::stream::ExpiredKeys,
+    import::Scope,
     index::{Catalog, CatalogMark},
     read_ahead::QueueWindows,
     reaper::Orphan,
@@ -68,8 +69,8 @@ pub(crate) struct Overlay<'a> {
     pub(crate) level: FeatureLevel,
     /// The last time that `TIME` returned, in microseconds.
     pub(crate) time_us: u64,
-    /// Whether an import is open.
-    pub(crate) is_importing: bool,
+    /// The scope of the open import.
+    pub(crate) import: Option<Scope>,
 
     /// Whether the running command is an operation of the import.
     pub(crate) suspends_expiry: bool,
@@ -97,7 +98,7 @@ pub(crate) struct Savepoint {
     touches: usize,
     audits: usize,
     outbox: outbox::Mark,
-    is_importing: bool,
+    import: Option<Scope>,
 }
 
 impl<'a> Overlay<'a> {
@@ -124,7 +125,7 @@ impl<'a> Overlay<'a> {
             clock: ClockState::default(),
             level: FeatureLevel::FIRST,
             time_us: 0,
-            is_importing: false,
+            import: None,
             suspends_expiry: false,
             entry: EntryState::new(base, ClusterTime(0)),
             cleanup: Cleanup::default(),
@@ -172,10 +173,15 @@ impl<'a> Overlay<'a> {
         self.time_us
     }
 
+    /// Whether a database belongs to the open import.
+    pub(crate) fn is_importing(&self, database: Database) -> bool {
+        self.import.is_some_and(|scope| scope.contains(database))
+    }
+
     /// Whether nothing is refused or evicted for now: an import must copy its source exactly, and
     /// sizes are too high right after a split.
-    pub(crate) fn are_quotas_suspended(&self) -> Result<bool, StoreError> {
-        Ok(self.is_importing || self.databases.are_recounting(self)?)
+    pub(crate) fn is_quota_suspended(&self, database: Database) -> Result<bool, StoreError> {
+        Ok(self.is_importing(database) || self.databases.are_recounting(self)?)
     }
 
     /// Prepares the batch for this many more records.
@@ -210,7 +216,7 @@ impl<'a> Overlay<'a> {
             touches: self.touches.list.len(),
             audits: self.audits.list.len(),
             outbox: self.outbox.mark(),
-            is_importing: self.is_importing,
+            import: self.import,
         }
     }
 
@@ -238,7 +244,7 @@ impl<'a> Overlay<'a> {
         self.cleanup.undo(savepoint.cleanup);
         self.expired.undo(savepoint.expired);
         self.outbox.undo(savepoint.outbox);
-        self.is_importing = savepoint.is_importing;
+        self.import = savepoint.import;
         self.close_savepoint();
     }
 

@@ -257,7 +257,7 @@ impl<'a, 's> Call<'a, 's> {
 
     /// Whether a command's error also undoes the script and the transaction around it.
     pub(crate) fn is_aborted_by(&self, error: &CommandError) -> bool {
-        error.is_over_limit() && self.rules().limits_undo_requests
+        error.is_over_limit() && self.rules().limits_undo_requests || self.crosses_import(error)
     }
 
     #[inline]
@@ -382,6 +382,7 @@ impl<'a, 's> Call<'a, 's> {
         database: Database,
         key: &'k [u8],
     ) -> Result<OpenKey<'k>, Failure> {
+        self.check_writable(database)?;
         self.spend_on_hash(key)?;
         self.use_key(database, key)?;
         self.before_lookup();

@@ -114,11 +114,15 @@ impl Evictor {
     pub fn sweep(&mut self, view: &dyn Reader, context: &ReadContext) -> Result<Sweep, StoreError> {
         let quotas = &context.limits.quotas;
         self.hands.retain(|database, _| quotas.of(*database).evicts());
-        if !quotas.has_limit() || Import::is_open_in(view)? || context.databases.are_recounting(view)? {
+        if !quotas.has_limit() || context.databases.are_recounting(view)? {
             return Ok(Sweep::Idle);
         }
+        let import = Import::open_in(view)?;
         let mut commands: Option<Vec<Command>> = None;
         for (database, quota) in quotas.evicting() {
+            if import.is_some_and(|scope| scope.contains(database)) {
+                continue;
+            }
             let counts = Counts::load(view, database)?;
             let hand = self.hands.entry(database).or_insert_with(|| Hand::new(database, context));
             let growth = counts.bytes.saturating_sub(hand.seen_bytes);

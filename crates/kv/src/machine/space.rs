@@ -50,7 +50,7 @@ fn refusal(
     if used.needs_quota
         && let Some(database) = state
             .grown_while(savepoint, |database, counts| counts.is_full(database, limits, used.has_consumed))?
-        && !state.are_quotas_suspended()?
+        && !state.is_quota_suspended(database)?
     {
         return Ok(Some(database_full(database, limits)));
     }

@@ -245,7 +245,7 @@ fn plan(
     if members.limits.cluster_mode != ClusterMode::Strict {
         return Err(SplitRefusal::NotStrict);
     }
-    if state.is_importing {
+    if state.import.is_some() {
         return Err(SplitRefusal::Importing);
     }
     if let Some(database) = state.spread_indexed_database() {

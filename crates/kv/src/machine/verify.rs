@@ -73,7 +73,7 @@ pub fn find_corruption(reader: &dyn Reader) -> Result<Findings, StoreError> {
     let databases = Databases::load(reader)?;
     SlowSteps::load(reader)?;
     LatestCalls::load(reader)?;
-    Import::is_open_in(reader)?;
+    Import::open_in(reader)?;
     check_functions(reader)?;
     let mut expiry_keys = BTreeSet::new();
     reader.scan(&[EXPIRY], &[EXPIRY + 1], &mut |key, _| expiry_keys.insert(key))?;

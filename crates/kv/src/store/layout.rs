@@ -220,6 +220,11 @@ pub(crate) fn parse_expiry_key(key: &[u8]) -> Option<(u64, Bytes)> {
     Some((u64::from_be_bytes(*wake), [&[HEAD], head].concat().into()))
 }
 
+/// The database of an expiry record's key, or `None` if its store key is malformed.
+pub(crate) fn database_of_expiry(expiry_key: &[u8]) -> Option<Database> {
+    Database::new(*expiry_key.get(1 + size_of::<u64>())?)
+}
+
 /// The end of a long user key, which doesn't fit into its store key, and is in its head
 /// record. Empty for all other keys.
 pub(crate) fn key_tail(user_key: &[u8]) -> &[u8] {

@@ -5,13 +5,13 @@ use std::{ffi::OsString, path::PathBuf};
 use clap::Args;
 use pontoon_cli_support::args::{CallArgs, list_item};
 
-use super::SourceArgs;
+use super::{Mapping, SourceArgs};
 
 /// Options for `pontoon import`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 The cluster must be empty. Until the import finishes, the cluster rejects other writes and keys don't \
-expire. If the command is interrupted, run it again to resume: every write is applied exactly once. A file \
+expire. With --databases, all this applies only to the databases that you import into. If the command is interrupted, run it again to resume: every write is applied exactly once. A file \
 import finishes automatically, while a live import runs until you use --finish.
 
 Examples:
@@ -34,10 +34,14 @@ pub struct ImportArgs {
     /// Exclude and report the keys of types that Pontoon doesn't support, such as time series
     #[arg(long, conflicts_with = "end")]
     pub skip_unsupported: bool,
-    /// Import only these databases [default: all]
-    #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = list_item::<u64>)]
+    /// Import only these databases, while the cluster's others stay in use. 3:7 imports the
+    /// source's database 3 into database 7 [default: all]
+    #[arg(long, value_name = "N[:N],...", value_delimiter = ',', value_parser = list_item::<Mapping>)]
     #[arg(conflicts_with = "end")]
-    pub databases: Vec<u64>,
+    pub databases: Vec<Mapping>,
+    /// With --databases, don't add the source's function libraries to the cluster
+    #[arg(long, requires = "databases")]
+    pub skip_functions: bool,
     /// Copy key by key, for a source that doesn't allow replicas. Stop all writes to it first
     #[arg(long, conflicts_with = "end")]
     pub scan: bool,

@@ -26,8 +26,8 @@ use pontoon_kv::{
 };
 use pontoon_resp::{cluster::Pins, parse_integer};
 
-pub(crate) use self::indexes::INDEX_DEFINITIONS;
-use self::{dry_run::DryRun, fit::Inspection};
+use self::fit::Inspection;
+pub(crate) use self::{dry_run::DryRun, indexes::INDEX_DEFINITIONS};
 use super::{
     Filter, bloom,
     commands::{CommandReader, Translator, Words, payload_of},
@@ -37,7 +37,10 @@ use super::{
     slots, values,
     writer::{OnFailure, Operation, shown},
 };
-use crate::{filter::Unsupported, reader::quoted};
+use crate::{
+    filter::Unsupported,
+    reader::{Libraries, quoted},
+};
 
 /// Maximum number of keys tracked for duplicate detection. Beyond this, duplicates are only caught
 /// by the cluster.
@@ -75,6 +78,8 @@ pub(crate) struct Checked {
     pub(crate) stream_database: u64,
     /// How to handle a command in these files that fails.
     pub(crate) on_failure: OnFailure,
+    /// With `--databases`, the function libraries as of the end of the input.
+    pub(crate) final_libraries: Libraries,
     keys: BTreeMap<&'static str, u64>,
     libraries: u64,
     indexes: u64,
@@ -128,6 +133,9 @@ pub(crate) fn run(
         checker
             .file(path)
             .map_err(|fault| fault.at(format_args!("nothing was written. {}", checker.place)))?;
+    }
+    if !filter.mappings().is_empty() {
+        checker.checked.final_libraries = checker.dry_run.libraries().map_err(Failure::new)?;
     }
     match checker.problems {
         0 => Ok(checker.checked),
@@ -231,6 +239,7 @@ impl Checker<'_> {
                 Record::Expiry(_) => {}
                 Record::Template(id, fields) => input.define(id, fields)?,
                 Record::Database(number) => self.place.database = number,
+                Record::Library(_) if self.filter.skips_functions => {}
                 Record::Library(text) => {
                     self.checked.libraries += 1;
                     if let Err(error) = self.dry_run.execute(0, &values::load_library(text)) {
@@ -330,6 +339,7 @@ impl Checker<'_> {
             self.checked.skipped += 1;
             return Ok(());
         }
+        let database = self.filter.target(database);
         let measure = &value.measure;
         if let Some(description) = measure.foreign.as_ref().filter(|_| self.filter.skips_unsupported) {
             self.skip_unsupported(description);

@@ -14,13 +14,16 @@ use pontoon_cli_support::{
     remote::{
         client::{Attempt, ShardClient},
         connection::{ConnectionError, DEAD_AFTER, Identity},
-        import::{Status, fields, text},
+        import::{Status, fields, name_target, text, used_databases},
         shards::{self, Shard},
     },
     terminal::failure::Failure,
 };
 use pontoon_kv::{FeatureLevel, Levels, Limits, Setting};
-use pontoon_resp::{ErrorCode, Reply, cluster::SlotRange};
+use pontoon_resp::{
+    ErrorCode, Reply,
+    cluster::{ShardId, SlotRange},
+};
 
 /// Time limit for a reply. A server answers each request within seconds.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(40);
@@ -35,12 +38,18 @@ pub(crate) struct ImportClient {
     pub(crate) patience: Duration,
     /// The epoch of this importer's reservation, until its import begins.
     reservation: Option<u64>,
+    /// The databases that a new import is confined to. Empty if it takes the whole cluster.
+    pub(crate) databases: Vec<u64>,
+    /// Whether the feature level forces an import of some databases to take the whole cluster.
+    needs_upgrade: bool,
 }
 
-/// All shards of a cluster, and a connection to each.
+/// The shards that an import concerns, and a connection to each.
 pub(crate) struct Shards {
     all: Vec<Shard>,
     pub(crate) clusters: Vec<ImportClient>,
+    /// Whether the cluster didn't answer, which only `--check` tolerates.
+    pub(crate) is_down: bool,
 }
 
 impl Shards {
@@ -50,6 +59,58 @@ impl Shards {
         step: impl FnMut(&mut ImportClient) -> Result<T, Failure>,
     ) -> Result<Vec<T>, Failure> {
         shards::all_of(&self.all, self.clusters.iter_mut().map(step).collect())
+    }
+
+    /// Confines a new import to these databases, if there are any, and to the shards that own them.
+    pub(crate) fn confine(&mut self, databases: &[u64]) -> Result<(), Failure> {
+        if databases.is_empty() || self.is_down {
+            return Ok(());
+        }
+        if !self
+            .each(ImportClient::level)?
+            .iter()
+            .all(|level| (*level).min(Levels::KNOWN.highest).rules().database_imports)
+        {
+            self.clusters.iter_mut().for_each(|cluster| cluster.needs_upgrade = true);
+            return Ok(());
+        }
+        let are_needed = self.each(|cluster| {
+            cluster.databases = databases.to_vec();
+            let shard = &cluster.shard;
+            let has_keys_of =
+                |database: &u64| shard.pin_of(*database).is_none_or(|slot| shard.slots.contains(slot));
+            let is_needed = databases.iter().any(has_keys_of);
+            match cluster.status()?.filter(Status::is_open) {
+                Some(open) if open.is_beside(databases) || !is_needed => Err(Failure::new(format_args!(
+                    "nothing was done, because the import of {} into {} is open, and only one can run at a \
+                     time: finish or abort it first",
+                    open.source,
+                    open.target()
+                ))),
+                _ => Ok(is_needed),
+            }
+        })?;
+        self.keep(&are_needed);
+        Ok(())
+    }
+
+    /// Keeps the shards in which an import is open, or else those that have had one. An import into
+    /// pinned databases leaves the other shards alone.
+    pub(crate) fn with_import(mut self) -> Result<Shards, Failure> {
+        let statuses = self.each(ImportClient::status)?;
+        let are_open: Vec<_> =
+            statuses.iter().map(|last| last.as_ref().is_some_and(Status::is_open)).collect();
+        let have_had: Vec<_> = statuses.iter().map(Option::is_some).collect();
+        if let Some(are_kept) = [are_open, have_had].iter().find(|are_kept| are_kept.contains(&true)) {
+            self.keep(are_kept);
+        }
+        Ok(self)
+    }
+
+    fn keep(&mut self, are_kept: &[bool]) {
+        let mut are_kept = are_kept.iter();
+        self.clusters.retain(|_| are_kept.next() == Some(&true));
+        self.all = self.clusters.iter().map(|cluster| cluster.shard.clone()).collect();
     }
 
     pub(crate) fn release(&mut self) {
@@ -64,13 +125,22 @@ impl ImportClient {
     }
 
     fn of(shard: &Shard, patience: Duration) -> ImportClient {
-        ImportClient { client: ShardClient::of(shard), shard: shard.clone(), patience, reservation: None }
+        ImportClient {
+            client: ShardClient::of(shard),
+            shard: shard.clone(),
+            patience,
+            reservation: None,
+            databases: Vec::new(),
+            needs_upgrade: false,
+        }
     }
 
     /// Returns a connection to each shard. If `may_be_down` is set, a cluster that doesn't answer
     /// counts as one shard.
     pub(crate) fn into_shards(mut self, may_be_down: bool) -> Result<Shards, Failure> {
-        let slots = match self.briefly_if(may_be_down, &["PONTOON", "ID"]) {
+        let identity = self.briefly_if(may_be_down, &["PONTOON", "ID"]);
+        let is_down = identity.is_err();
+        let slots = match identity {
             Err(_) if may_be_down => SlotRange::ALL,
             reply => Identity::from_reply(reply?).map_err(Failure::new)?.slots,
         };
@@ -78,13 +148,18 @@ impl ImportClient {
             return Ok(Shards {
                 all: vec![Shard::unsharded(self.client.addresses().to_vec(), self.client.access.clone())],
                 clusters: vec![self],
+                is_down,
             });
         }
         let all = shards::find(self.client.addresses(), &self.client.access, Instant::now() + self.patience)?;
         if all.iter().any(|shard| shard.servers.is_empty()) {
             return Err(Failure::new("the shards don't know each other's addresses: run `pontoon meet`"));
         }
-        Ok(Shards { clusters: all.iter().map(|shard| ImportClient::of(shard, self.patience)).collect(), all })
+        Ok(Shards {
+            clusters: all.iter().map(|shard| ImportClient::of(shard, self.patience)).collect(),
+            all,
+            is_down,
+        })
     }
 
     pub(crate) fn is_unsharded(&self) -> bool {
@@ -115,10 +190,10 @@ impl ImportClient {
         self.call(&["IMPORT", "STATUS"]).map(Status::from_reply)
     }
 
-    /// Blocks client writes to an empty cluster while the importer fetches and validates its data.
+    /// Blocks client writes to an empty target while the importer fetches and validates its data.
     /// A single early write would otherwise make the import fail.
     pub(crate) fn reserve(&mut self, source: &str) -> Result<(), Failure> {
-        if !self.status()?.is_some_and(|last| last.has_begun()) && self.is_empty()? {
+        if !self.status()?.is_some_and(|last| last.has_begun()) && self.occupied()?.is_empty() {
             self.reservation = Some(self.open("", source)?.epoch);
         }
         Ok(())
@@ -150,8 +225,11 @@ impl ImportClient {
     }
 
     fn open(&mut self, id: &str, source: &str) -> Result<Status, Failure> {
+        let numbers: Vec<_> = self.databases.iter().map(u64::to_string).collect();
+        let scope = if numbers.is_empty() { String::new() } else { format!("@{}", numbers.join(",")) };
         let status = self.change(|last| {
-            ["BEGIN".into(), last.map_or(0, |last| last.epoch).to_string(), id.into(), source.into()].into()
+            let epoch = last.map_or(0, |last| last.epoch);
+            ["BEGIN".into(), format!("{epoch}{scope}"), id.into(), source.into()].into()
         })?;
         Status::from_reply(status).ok_or_else(|| Failure::new("the cluster didn't return an import status"))
     }
@@ -172,6 +250,7 @@ impl ImportClient {
             let words = [vec!["IMPORT".into()], subcommand(self.status()?.as_ref())].concat();
             match self.try_call(&words)? {
                 Reply::Error(error) if ErrorCode::Fenced.begins(&error) => {}
+                Reply::Error(error) if ErrorCode::NotEmpty.begins(&error) => return Err(self.not_empty()),
                 Reply::Error(error) => return Err(refusal(&error)),
                 reply => return Ok(reply),
             }
@@ -179,10 +258,48 @@ impl ImportClient {
         Err(Failure::new("another importer keeps changing the import: stop it"))
     }
 
-    /// Whether the cluster seems to have no keys. Only `IMPORT BEGIN` knows for certain.
-    pub(crate) fn is_empty(&mut self) -> Result<bool, Failure> {
-        let info = text(self.call(&["INFO", "keyspace"])?);
-        Ok(!info.contains("keys="))
+    /// Returns the databases of a new import that seem to have keys. Only `IMPORT BEGIN` knows for
+    /// certain.
+    pub(crate) fn occupied(&mut self) -> Result<Vec<u64>, Failure> {
+        let mut used = used_databases(self.call(&["INFO", "keyspace"])?);
+        used.retain(|database| self.databases.is_empty() || self.databases.contains(database));
+        Ok(used)
+    }
+
+    /// Whether there are functions that keep an import from taking the whole cluster.
+    pub(crate) fn has_blocking_functions(&mut self) -> Result<bool, Failure> {
+        // The other shards only have copies.
+        Ok(self.databases.is_empty()
+            && self.shard.id() == ShardId::default()
+            && matches!(self.try_call(&["FUNCTION", "LIST"])?, Reply::Array(libraries) if !libraries.is_empty()))
+    }
+
+    pub(crate) fn not_empty(&self) -> Failure {
+        if !self.databases.is_empty() {
+            return Failure::new(format_args!(
+                "an import requires empty databases, but there are keys in {}: check --servers, choose another \
+                 target with --databases SOURCE:TARGET, or add keys with `pontoon copy`",
+                name_target(&self.databases)
+            ));
+        }
+        let advice = match self.needs_upgrade {
+            true => {
+                "run `pontoon upgrade`, after which only the databases that you import into must be empty"
+            }
+            false => {
+                "check --servers, import into an empty database with --databases, add keys with `pontoon \
+                 copy`, or delete all its data with FLUSHALL and FUNCTION FLUSH"
+            }
+        };
+        Failure::new(format_args!(
+            "an import requires an empty cluster, but this cluster has keys or functions: {advice}"
+        ))
+    }
+
+    fn level(&mut self) -> Result<FeatureLevel, Failure> {
+        let info = text(self.call(&["INFO", "raft"])?);
+        let level = info.lines().find_map(|line| line.strip_prefix("raft_feature_level:")?.parse().ok());
+        Ok(level.map_or(Levels::KNOWN.highest, FeatureLevel))
     }
 
     /// Returns the key and value size limits, and the feature level. With `or_defaults`, falls back
@@ -198,10 +315,7 @@ impl ImportClient {
         let with = |limits: Limits, (name, value): (&String, &String)| {
             limits.with_value(Setting::find(name.as_bytes())?, value.parse().ok()?)
         };
-        let info = text(self.call(&["INFO", "raft"])?);
-        let level = info.lines().find_map(|line| line.strip_prefix("raft_feature_level:")?.parse().ok());
-        let defaults =
-            Limits { level: level.map_or(Levels::KNOWN.highest, FeatureLevel), ..Limits::default() };
+        let defaults = Limits { level: self.level()?, ..Limits::default() };
         Ok(fields.iter().fold(defaults, |limits, field| with(limits, field).unwrap_or(limits)))
     }
 
@@ -250,17 +364,9 @@ pub(crate) fn is_another(open: &Status) -> Failure {
     ))
 }
 
-pub(crate) fn not_empty() -> Failure {
-    Failure::new(
-        "an import requires an empty cluster, but this cluster has keys or functions: check --servers, \
-         add keys with `pontoon copy`, or delete all its data with FLUSHALL and FUNCTION FLUSH",
-    )
-}
-
 /// Returns the failure for an error reply.
 pub(crate) fn refusal(error: &str) -> Failure {
     match ErrorCode::of(error) {
-        Some(ErrorCode::NotEmpty) => not_empty(),
         Some(ErrorCode::Fenced) => {
             Failure::new("the import has ended, or another importer has taken it over: see `pontoon status`")
         }

@@ -141,7 +141,8 @@ impl Translator<'_> {
     /// Emits the operations of a command, which has at least a name. If `--skip-unsupported` leaves
     /// it out, returns a description for the report.
     pub(crate) fn translate(&mut self, words: Words, emit: Emit) -> Result<Option<String>, Fault> {
-        match self.rewrite(words, emit) {
+        let filter = self.filter;
+        match self.rewrite(words, &mut |operation| emit(renumbered(operation, filter))) {
             Err(Fault::Foreign(description)) => Ok(Some(description)),
             result => result.map(|()| None),
         }
@@ -154,6 +155,7 @@ impl Translator<'_> {
         match (&name[..], &words[1..]) {
             (b"ping" | b"replconf" | b"publish" | b"spublish" | b"pfdebug", _) => return Ok(()),
             (b"select", [number]) => return unsigned(number).map(|number| self.database = number),
+            (b"function", _) if self.filter.skips_functions => return Ok(()),
             // These concern no single database.
             (b"flushall" | b"function" | b"script", _) => return Ok(emit(Operation::new(0, words))?),
             (b"swapdb", [first, second]) => {
@@ -170,7 +172,7 @@ impl Translator<'_> {
         if self.is_skipped(&name, &words)? {
             return Ok(());
         }
-        if self.database >= Database::COUNT.into() {
+        if self.filter.target(self.database) >= Database::COUNT.into() {
             return Err(unfit(
                 &words,
                 "Pontoon supports only databases 0 to 15: select from those with --databases",
@@ -369,12 +371,31 @@ fn keeps_ttl(name: &[u8], words: &[Bytes]) -> bool {
 
 /// Returns the database that a `MOVE` or `COPY` names.
 fn other_database(name: &[u8], args: &[Bytes]) -> Result<Option<u64>, Fault> {
-    let number = match name {
-        b"move" => args.get(1),
-        b"copy" => args.iter().skip(2).skip_while(|word| !word.eq_ignore_ascii_case(b"db")).nth(1),
-        _ => None,
-    };
-    number.map(|number| unsigned(number)).transpose()
+    database_arguments(name, args).last().map(|at| unsigned(&args[*at])).transpose()
+}
+
+/// Returns the positions of the arguments that are database numbers.
+fn database_arguments(name: &[u8], args: &[Bytes]) -> Vec<usize> {
+    let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
+    match args.len() {
+        2 if is("swapdb") => vec![0, 1],
+        2 if is("move") => vec![1],
+        len if is("copy") => (3..len).filter(|at| args[at - 1].eq_ignore_ascii_case(b"db")).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Replaces the source's database numbers with the cluster's.
+fn renumbered(mut operation: Operation, filter: &Filter) -> Operation {
+    operation.database = filter.target(operation.database);
+    if let [name, args @ ..] = &mut operation.words[..] {
+        for at in database_arguments(name, args) {
+            if let Ok(number) = unsigned(&args[at]) {
+                args[at] = filter.target(number).to_string().into();
+            }
+        }
+    }
+    operation
 }
 
 /// Returns the payload, if the command is a `RESTORE`.

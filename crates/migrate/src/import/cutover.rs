@@ -52,8 +52,9 @@ pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Re
         await_importer(cluster, &first.id)?;
     }
     print_line(format_args!(
-        "the import of {} has finished: key expiry is enabled and clients can write",
-        first.source
+        "the import of {} has finished: key expiry is enabled and clients can write to {}",
+        first.source,
+        first.target()
     ));
     Ok(())
 }
@@ -166,10 +167,10 @@ pub(crate) fn abort(shards: &mut Shards, spool: &Path) -> Result<(), Failure> {
     if let Some(Ok(spool)) = spool.is_dir().then(|| Spool::open(spool)) {
         spool.remove()?;
     }
-    let emptied = if aborted.iter().all(Option::is_some) {
-        "the cluster is"
-    } else {
-        "the shards in which it was open are"
+    let emptied = match open.databases.len() {
+        0 if aborted.iter().any(Option::is_none) => "the shards in which it was open are".to_string(),
+        0 | 1 => format!("{} is", open.target()),
+        _ => format!("{} are", open.target()),
     };
     print_line(format_args!("the import of {} was aborted, and {emptied} empty", open.source));
     Ok(())

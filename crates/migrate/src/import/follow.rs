@@ -27,6 +27,7 @@ use super::{
     doubts::Doubts,
     id::{ImportId, LinkId},
     input::Fault,
+    libraries,
     link::{Link, Shared, SourceState},
     load,
     position::Position,
@@ -40,8 +41,6 @@ use crate::{args::ImportArgs, filter::Unsupported, source::Source};
 const ROUND: Duration = Duration::from_millis(100);
 /// How long the source must be free of client writes before the cutover.
 const QUIET: Duration = Duration::from_millis(500);
-/// Replicated commands that don't modify data.
-const NO_WRITES: [&[u8]; 5] = [b"ping", b"replconf", b"select", b"publish", b"spublish"];
 /// Replicated commands that can come either from a client or from key and field expiry.
 const REMOVALS: [&[u8]; 3] = [b"del", b"unlink", b"hdel"];
 
@@ -93,6 +92,9 @@ pub(crate) fn run(
                     )
                 })
                 .transpose()?;
+            if let Some(checked) = &checked {
+                libraries::check(cluster, &checked.final_libraries)?;
+            }
             let snapshot_fingerprint = match &checked {
                 Some(checked) if args.check => return report_check(checked),
                 Some(checked) => checked.fingerprint,
@@ -281,17 +283,21 @@ impl<'a> Follower<'a> {
                 for words in record {
                     let is_among =
                         |names: &[&[u8]]| names.iter().any(|name| words[0].eq_ignore_ascii_case(name));
-                    if is_among(&REMOVALS) {
-                        self.removals += u64::from(self.quiet.contains(&at.offset));
-                    } else if !is_among(&NO_WRITES) {
-                        self.last_write = self.commands.offset();
-                    }
+                    let is_removal = is_among(&REMOVALS);
+                    // Pings and writes to excluded data have no operations.
+                    let mut is_imported = false;
                     let skipped = translator.translate(words, &mut |operation| {
+                        is_imported = true;
                         if let Some(warning) = self.doubts.add(&operation) {
                             self.progress.println(warning);
                         }
                         self.writer.push(operation)
                     })?;
+                    if is_imported && is_removal {
+                        self.removals += u64::from(self.quiet.contains(&at.offset));
+                    } else if is_imported {
+                        self.last_write = self.commands.offset();
+                    }
                     if let Some(description) = skipped
                         && self.unsupported.add(&description)
                     {

@@ -8,7 +8,14 @@ use super::{link::parse_cursor, spool::Cursor};
 /// the same id may continue the import.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ImportId {
-    Files { fingerprint: u64 },
+    Files {
+        fingerprint: u64,
+    },
+    /// A scan's file is temporary, so a rerun can only recognize its filter.
+    Scan {
+        filter_fingerprint: u64,
+        fingerprint: u64,
+    },
     Link(LinkId),
 }
 
@@ -27,6 +34,9 @@ impl ImportId {
         let hex = |digits| u64::from_str_radix(digits, 16).ok();
         match text.split(' ').collect::<Vec<_>>()[..] {
             ["files", fingerprint] => Some(ImportId::Files { fingerprint: hex(fingerprint)? }),
+            ["scan", filter, fingerprint] => {
+                Some(ImportId::Scan { filter_fingerprint: hex(filter)?, fingerprint: hex(fingerprint)? })
+            }
             ["link", filter, replication_id, offset, snapshot] => Some(ImportId::Link(LinkId {
                 filter_fingerprint: hex(filter)?,
                 start: parse_cursor(replication_id, offset)?,
@@ -35,12 +45,25 @@ impl ImportId {
             _ => None,
         }
     }
+
+    /// The fingerprint of the filter with which a running server was imported.
+    pub(crate) fn server_filter(self) -> Option<u64> {
+        match self {
+            ImportId::Files { .. } => None,
+            ImportId::Scan { filter_fingerprint, .. } | ImportId::Link(LinkId { filter_fingerprint, .. }) => {
+                Some(filter_fingerprint)
+            }
+        }
+    }
 }
 
 impl fmt::Display for ImportId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ImportId::Files { fingerprint } => write!(f, "files {fingerprint:016x}"),
+            ImportId::Scan { filter_fingerprint, fingerprint } => {
+                write!(f, "scan {filter_fingerprint:016x} {fingerprint:016x}")
+            }
             ImportId::Link(LinkId { filter_fingerprint, start, snapshot_fingerprint }) => {
                 let id = String::from_utf8_lossy(&start.id);
                 let offset = start.offset;
@@ -60,6 +83,10 @@ mod tests {
         let link = ImportId::Link(LinkId { filter_fingerprint: 10, start, snapshot_fingerprint: 255 });
         for (id, text) in [
             (ImportId::Files { fingerprint: 255 }, "files 00000000000000ff".to_string()),
+            (
+                ImportId::Scan { filter_fingerprint: 10, fingerprint: 255 },
+                "scan 000000000000000a 00000000000000ff".to_string(),
+            ),
             (link, format!("link 000000000000000a {} 17 00000000000000ff", "a".repeat(40))),
         ] {
             assert_eq!(id.to_string(), text);

@@ -14,6 +14,7 @@ use super::{
     check::{Checked, INDEX_DEFINITIONS, Place, Section},
     commands::{CommandReader, Translator},
     input::{Fault, FileInput},
+    libraries,
     position::Position,
     values::{self, Key},
     writer::{OnFailure, Operation, Skipped, Writer},
@@ -28,6 +29,9 @@ pub(crate) fn run(
     writer: &mut Writer,
     check_source: &dyn Fn() -> Result<(), Failure>,
 ) -> Result<u64, Failure> {
+    if writer.is_confined() {
+        libraries::add(writer.cluster, &checked.final_libraries)?;
+    }
     let total = checked.sections.iter().map(|section| section.range.end).sum();
     let progress = Progress::new("loading", Some(total), Unit::Bytes);
     let mut loader = Loader {
@@ -100,7 +104,7 @@ impl Loader<'_, '_> {
                 Record::Expiry(ms) => expiry_ms = Some(ms),
                 Record::Key { key, value_type }
                     if self.filter.skips(database, &key)
-                        || !self.writer.cluster.shard.owns(database, &key) =>
+                        || !self.writer.cluster.shard.owns(self.filter.target(database), &key) =>
                 {
                     expiry_ms = None;
                     rdb::read_value(input, value_type, version, &mut |_, _| Ok(()))?;
@@ -108,16 +112,18 @@ impl Loader<'_, '_> {
                 Record::Key { key: name, value_type } => {
                     let expiry_ms = expiry_ms.take();
                     self.place.key = Some(name.clone());
+                    let database = self.filter.target(database);
                     self.key(
                         input,
                         &Key { database, name, value_type, version, expiry_ms, replaces: false },
                     )?;
                 }
                 Record::Database(number) => database = number,
+                Record::Library(_) if self.filter.skips_functions => {}
                 Record::Library(text) => self.writer.push(Operation::new(0, values::load_library(text)))?,
                 Record::ModuleData(data) if data.name() == INDEX_DEFINITIONS => {
                     for words in &section.indexes {
-                        self.writer.push(Operation::new(0, words.clone()))?;
+                        self.writer.push(Operation::new(self.filter.target(0), words.clone()))?;
                     }
                 }
                 Record::Aux(..) | Record::Template(..) | Record::ModuleData(_) | Record::End { .. } => {}

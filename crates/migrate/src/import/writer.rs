@@ -15,6 +15,7 @@ use super::{
     cluster::{ImportClient, is_another, refusal},
     doubts::Doubt,
     id::ImportId,
+    libraries,
     position::Position,
     slots,
 };
@@ -49,6 +50,12 @@ impl Operation {
     /// Whether the operation creates, changes or drops a search index or an alias.
     pub(crate) fn is_on_index(&self) -> bool {
         self.words.first().and_then(|name| registry::find(name)).is_some_and(|spec| spec.has(USES_INDEXES))
+    }
+
+    /// Whether the operation changes functions or cached scripts, which all databases share.
+    fn is_on_scripts(&self) -> bool {
+        let is = |name: &[u8]| self.words.first().is_some_and(|own| own.eq_ignore_ascii_case(name));
+        is(b"function") || is(b"script")
     }
 }
 
@@ -91,6 +98,7 @@ pub(crate) struct Writer<'c> {
     /// Skipped operations, for the caller to drain and report.
     pub(crate) skipped: Vec<Skipped>,
     epoch: u64,
+    is_confined: bool,
     /// Number of operations that the cluster has acknowledged.
     acknowledged: u64,
     /// Full requests without a reply. The first `sent` of them are on the current connection.
@@ -138,6 +146,7 @@ impl<'c> Writer<'c> {
             on_failure: OnFailure::Stop,
             skipped: Vec::new(),
             epoch: status.epoch,
+            is_confined: !status.databases.is_empty(),
             acknowledged: status.operations,
             queue: VecDeque::new(),
             sent: 0,
@@ -151,12 +160,25 @@ impl<'c> Writer<'c> {
         self.epoch
     }
 
+    /// Whether the import has only some databases, and therefore can't change functions.
+    pub(crate) fn is_confined(&self) -> bool {
+        self.is_confined
+    }
+
     pub(crate) fn position(&self) -> Position {
         self.position
     }
 
     /// Adds the next operation of the current record, unless it belongs to another shard.
     pub(crate) fn push(&mut self, operation: Operation) -> Result<(), Failure> {
+        if self.is_confined && operation.is_on_scripts() {
+            // The libraries of a file or a snapshot have been added before its keys.
+            if self.position.section == Position::STREAM {
+                self.flush()?;
+                libraries::add(self.cluster, &libraries::loaded_by(&operation.words)?)?;
+            }
+            return Ok(());
+        }
         let own = if self.cluster.is_unsharded() {
             Some(operation)
         } else {

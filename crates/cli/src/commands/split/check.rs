@@ -13,7 +13,7 @@ use pontoon_admin::{Member, MemberRole, ServerStatus, name_all};
 use pontoon_cli_support::{
     remote::{
         access::Access,
-        import::text,
+        import::used_databases,
         info::{Row, answers, ask_all},
         polling::{Unmet, wait_until},
         shards::Shard,
@@ -62,8 +62,7 @@ fn check_shard(shard: &Shard, at: Slot, args: &SplitArgs) -> Result<(), Failure>
     let mut parent = client(shard);
     let status = parent.current_status()?;
     if shard.is_unsharded() && !args.accept_reordering {
-        let counts = text(parent.call(&["INFO", "keyspace"])?);
-        let used = counts.lines().filter_map(|line| line.strip_prefix("db")?.split_once(':')?.0.parse().ok());
+        let used = used_databases(parent.call(&["INFO", "keyspace"])?).into_iter().flat_map(u8::try_from);
         let spread: Vec<u8> = used.filter(|database| status.pins.get(*database).is_none()).collect();
         if !spread.is_empty() {
             return Err(Failure::new(format_args!(

@@ -2,7 +2,7 @@
 
 use std::mem;
 
-use crate::data::reaper::Orphan;
+use crate::{Database, data::reaper::Orphan};
 
 /// The values that the reaper must free, and the extra work that it may do to keep up.
 ///
@@ -15,7 +15,7 @@ pub(crate) struct Cleanup {
     orphans: Vec<Orphan>,
     chunks_created: u64,
     expiries_set: u64,
-    wakes_ms: Vec<u64>,
+    wakes_ms: Vec<(Database, u64)>,
 }
 
 /// A point to which a [`Cleanup`] can be rolled back.
@@ -44,8 +44,8 @@ impl Cleanup {
         self.expiries_set += 1;
     }
 
-    pub(super) fn add_wake(&mut self, wake_ms: u64) {
-        self.wakes_ms.push(wake_ms);
+    pub(super) fn add_wake(&mut self, database: Database, wake_ms: u64) {
+        self.wakes_ms.push((database, wake_ms));
     }
 
     /// Takes the removed values, and the number of new chunks.
@@ -57,8 +57,8 @@ impl Cleanup {
         mem::take(&mut self.expiries_set)
     }
 
-    /// Takes the wake times of the new expiry records.
-    pub(crate) fn take_wakes(&mut self) -> impl Iterator<Item = u64> {
+    /// Takes the databases and wake times of the new expiry records.
+    pub(crate) fn take_wakes(&mut self) -> impl Iterator<Item = (Database, u64)> {
         self.wakes_ms.drain(..)
     }
 

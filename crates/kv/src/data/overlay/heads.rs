@@ -285,7 +285,7 @@ impl Overlay<'_> {
         }
         if let Some(wake) = wake {
             assert!(wake > self.expired_until(), "a key was written after its expiry");
-            self.cleanup.add_wake(wake.0);
+            self.cleanup.add_wake(database_of(store_key), wake.0);
             self.put(expiry_key(wake.0, store_key), Some(Bytes::new()));
         }
         wake

@@ -1,10 +1,10 @@
-//! Support for `IMPORT`, including refusing other writes while an import is open.
+//! Support for `IMPORT`, including the boundary between an open import and other writes.
 
 use super::{Call, State};
 use crate::{
-    Command, CommandError, Database, Encoding, Failure, Limits,
-    data::import::Import,
-    exec::spec::{ADMIN, INTERNAL, RUNS_SCRIPT, WRITE},
+    CommandError, Database, Encoding, Failure, Limits,
+    data::import::{Import, Scope},
+    exec::spec::{ADMIN, CHANGES_METADATA, Categories, INTERNAL, NO_DATABASE, RUNS_SCRIPT, WRITE},
     store::layout::IMPORT,
 };
 
@@ -12,16 +12,66 @@ use crate::{
 const IMPORTING: CommandError = CommandError::new(
     "LOADING not executed: an import is open; writes are disabled until `pontoon import --finish`",
 );
+const IMPORTING_DATABASE: CommandError = CommandError::new(
+    "LOADING not executed: the request writes to a database that is being imported; writes to it are \
+     disabled until `pontoon import --finish`",
+);
+const OUTSIDE: CommandError =
+    CommandError::new("ERR not executed: this import can change only its own databases, and no functions");
 
 impl Call<'_, '_> {
-    /// Refuses a client's write that isn't a part of the open import. A script is refused at its
+    /// Refuses a command that is on the wrong side of the open import. A script is refused at its
     /// first write.
+    #[inline]
     pub(super) fn check_import(&self) -> Result<(), Failure> {
-        let is_refused =
-            |part: &Command| part.spec().has(WRITE) && !part.spec().has(ADMIN | INTERNAL | RUNS_SCRIPT);
-        let is_closed =
-            matches!(&self.state, State::Log(state) if state.is_importing && !state.suspends_expiry);
-        if is_closed && self.command.parts().iter().any(is_refused) { Err(IMPORTING.into()) } else { Ok(()) }
+        let Some(scope) = self.open_import() else { return Ok(()) };
+        for part in self.command.parts() {
+            let spec = part.spec();
+            let writes = spec.has(WRITE) && !spec.has(ADMIN | INTERNAL | RUNS_SCRIPT);
+            match (scope, self.is_imported()) {
+                (Scope::Cluster, false) if writes => return Err(IMPORTING.into()),
+                (Scope::Databases(_), true)
+                    if spec.is_in(Categories::SCRIPTING) && !spec.has(RUNS_SCRIPT) =>
+                {
+                    return Err(OUTSIDE.into());
+                }
+                (Scope::Databases(_), true) => self.check_writable(part.database())?,
+                (Scope::Databases(_), false) if writes && !spec.has(NO_DATABASE | CHANGES_METADATA) => {
+                    self.check_writable(part.database())?;
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps an import inside its databases, and all other writes outside. Every lookup of a key
+    /// that may change is checked, because a command can reach beyond the selected database.
+    #[inline]
+    pub(crate) fn check_writable(&self, database: Database) -> Result<(), CommandError> {
+        let Some(scope @ Scope::Databases(_)) = self.open_import() else { return Ok(()) };
+        match (self.is_imported(), scope.contains(database)) {
+            (true, false) => Err(OUTSIDE),
+            (false, true) => Err(IMPORTING_DATABASE),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the error comes from the boundary of an import. It undoes the whole request, because
+    /// clients retry after `LOADING`, and would repeat the writes to other databases.
+    pub(super) fn crosses_import(&self, error: &CommandError) -> bool {
+        matches!(self.open_import(), Some(Scope::Databases(_)))
+            && [IMPORTING_DATABASE, OUTSIDE].contains(error)
+    }
+
+    /// The data that counts as everything for this command, as in `FLUSHALL`.
+    pub(crate) fn scope(&self) -> Scope {
+        self.open_import().filter(|_| self.is_imported()).unwrap_or(Scope::Cluster)
+    }
+
+    #[inline]
+    fn open_import(&self) -> Option<Scope> {
+        if let State::Log(state) = &self.state { state.import } else { None }
     }
 
     /// Whether the command is an operation of an import.
@@ -42,13 +92,13 @@ impl Call<'_, '_> {
 
     pub(crate) fn put_import(&mut self, import: &Import) {
         self.put_system_record(IMPORT, b"", Some(import.encode()));
-        self.log().is_importing = import.phase.is_open();
+        self.log().import = import.open_scope();
     }
 
-    /// Whether any database has keys, or records of expired keys.
-    pub(crate) fn has_keys(&mut self) -> Result<bool, Failure> {
+    /// Whether any database in the scope has keys, or records of expired keys.
+    pub(crate) fn has_keys(&mut self, scope: Scope) -> Result<bool, Failure> {
         self.spend(Database::COUNT.into())?;
-        let counts = Database::all().map(|database| Ok(self.counts(database)?.keys));
+        let counts = scope.databases().map(|database| Ok(self.counts(database)?.keys));
         Ok(counts.sum::<Result<u64, Failure>>()? > 0)
     }
 

@@ -37,8 +37,9 @@ impl Call<'_, '_> {
         }
     }
 
-    pub(crate) fn are_quotas_suspended(&mut self) -> Result<bool, StoreError> {
-        self.log().are_quotas_suspended()
+    pub(crate) fn is_quota_suspended(&mut self) -> Result<bool, StoreError> {
+        let database = self.database();
+        self.log().is_quota_suspended(database)
     }
 
     /// Fails if the command's database is full. Only a command that makes the database grow after
@@ -46,7 +47,7 @@ impl Call<'_, '_> {
     pub(crate) fn check_quota(&mut self) -> Result<(), Failure> {
         let database = self.database();
         let is_full = self.counts(database)?.is_full(database, self.limits, false);
-        if is_full && !self.are_quotas_suspended()? {
+        if is_full && !self.is_quota_suspended()? {
             return Err(database_full(database, self.limits).into());
         }
         Ok(())

@@ -197,6 +197,7 @@ impl Call<'_, '_> {
     }
 
     pub(crate) fn empty(&mut self, database: Database) -> Result<(), Failure> {
+        self.check_writable(database)?;
         self.log().empty(database);
         self.check_budget()
     }

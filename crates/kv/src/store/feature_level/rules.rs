@@ -42,6 +42,7 @@ const LEVEL_1: Rules = Rules {
     enforces_index_limits: false,
     scorers: false,
     rereads_all_pending: false,
+    database_imports: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -85,6 +86,7 @@ const LEVEL_4: Rules = Rules {
     enforces_index_limits: true,
     scorers: true,
     rereads_all_pending: true,
+    database_imports: true,
     ..LEVEL_3
 };
 
@@ -141,6 +143,8 @@ pub struct Rules {
     pub scorers: bool,
     /// Whether `XREADGROUP` with an id fails if it can't return all requested pending entries.
     pub rereads_all_pending: bool,
+    /// Whether an import can be confined to some databases, while clients use the others.
+    pub database_imports: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so

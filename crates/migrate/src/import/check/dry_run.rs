@@ -7,7 +7,10 @@ use pontoon_kv::{
     SessionKind, Term,
 };
 
-use crate::{import::writer::Operation, reader::words};
+use crate::{
+    import::writer::Operation,
+    reader::{self, LIST_LIBRARIES, Libraries, words},
+};
 
 /// The time of every entry. At time 0, no background work would be due.
 const NOW: ClusterTime = ClusterTime(1_000);
@@ -39,6 +42,11 @@ impl DryRun {
         pontoon_kv::indexes(self.machine.store()).expect("memory doesn't fail")
     }
 
+    pub(crate) fn libraries(&mut self) -> Result<Libraries, CommandError> {
+        let reply = self.call(0, &words(&LIST_LIBRARIES))?;
+        Ok(reader::libraries(reply).expect("the state machine lists its libraries"))
+    }
+
     /// Imports a key into a copy of the state, under the size and work limits of the cluster.
     pub(crate) fn with_key(&self, operations: &[Operation], limits: &Limits) -> Result<DryRun, CommandError> {
         let machine = Machine::open(self.machine.store().clone(), Applied::default()).expect("a copy opens");
@@ -61,6 +69,10 @@ impl DryRun {
 
     /// Executes a command, without any of the keys that the import would have stored before it.
     pub(crate) fn execute(&mut self, database: u64, words: &[Bytes]) -> Result<(), CommandError> {
+        self.call(database, words).map(drop)
+    }
+
+    fn call(&mut self, database: u64, words: &[Bytes]) -> Result<Reply, CommandError> {
         let database = Database::new(database as u8).expect("the translator has checked the database");
         let command = Command::parse(database, words)?;
         self.requests += 1;
@@ -80,7 +92,8 @@ impl DryRun {
             },
         ) {
             Outcome::Reply(Reply::Error(error)) => Err(error.into()),
-            _ => Ok(()),
+            Outcome::Reply(reply) => Ok(reply),
+            _ => Ok(Reply::Nil),
         }
     }
 }

@@ -19,6 +19,7 @@ impl Checker<'_> {
         if self.filter.skips_database(0) {
             return Vec::new();
         }
+        let database = self.filter.target(0);
         let end = std::mem::replace(&mut input.offset, self.place.offset + 1);
         let indexes = definitions::read(input).unwrap_or_else(|| {
             self.lose("search indexes in an unknown encoding are skipped: recreate them, or use --scan");
@@ -31,7 +32,7 @@ impl Checker<'_> {
             if self.checked.sections.iter().any(|section| section.indexes.contains(&commands[0])) {
                 continue;
             }
-            let create = Operation::new(0, commands[0].clone());
+            let create = Operation::new(database, commands[0].clone());
             if !self.try_index_operation(&create) {
                 continue;
             }
@@ -41,8 +42,9 @@ impl Checker<'_> {
             self.checked.indexes += 1;
             supported.push(create.words);
             let others = commands.into_iter().skip(1);
-            supported
-                .extend(others.filter(|words| self.try_index_operation(&Operation::new(0, words.clone()))));
+            supported.extend(
+                others.filter(|words| self.try_index_operation(&Operation::new(database, words.clone()))),
+            );
         }
         supported
     }

@@ -19,6 +19,7 @@ use super::{
 use crate::{
     Call, ClusterTime, Failure, Limits, StoreError,
     data::{
+        import::Scope,
         index::{
             ChangeKind, DOCUMENT, DUE_LIST, Definition, DocumentRecord, IndexId, REMOVED, STATE, Status,
             chunks_of,
@@ -232,8 +233,8 @@ impl StoredIndex {
     /// pause would do that too, but then one costly index would hold up all others.
     fn pause(&mut self, call: &mut Call, steps: u64, weight_end: u64) -> Result<(), Failure> {
         let excess = steps.min(call.log().usage.weight().saturating_sub(weight_end) / STEP_WEIGHT);
-        // During an import, there are no other writers to protect.
-        if excess <= TOLERATED_STEPS || call.log().is_importing {
+        // During an import of the whole cluster, there are no other writers to protect.
+        if excess <= TOLERATED_STEPS || call.log().import == Some(Scope::Cluster) {
             return Ok(());
         }
         let others: Vec<_> =

@@ -156,9 +156,9 @@ export const ownAddress = ({ session, overview }) => overview?.members.find(memb
 
 /** An open import refuses the writes of clients, however healthy the cluster is. */
 export function importNotice(cluster) {
-  const { state, source, operations } = cluster?.import ?? {};
+  const { state, source, operations, databases } = cluster?.import ?? {};
   return ["open", "cutover"].includes(state) && notice("warning", "An import of ", h("code", source),
-    ` is ${state === "open" ? "in progress" : "cutting over"} (${plural(operations, "operation")} so far). Until it finishes, clients can't write and keys don't expire.`);
+    ` is ${state === "open" ? "in progress" : "cutting over"} (${plural(operations, "operation")} so far). Until it finishes, clients can't write and keys don't expire${databases ? ` in database ${databases}` : ""}.`);
 }
 
 /** Links the pages of the manual that a sentence names. The server has a copy of each. */
