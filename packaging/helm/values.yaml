@@ -19,6 +19,8 @@ shards: []
 pins: []
 # Confirms that pipelines will be ordered only within a slot. Required for the first split if an unpinned database has keys.
 acceptReordering: false
+# The first split also pins each empty database other than 0. Set this to spread them across the shards instead.
+spread: false
 
 # Image for the job that marks the cluster as bootstrapped, so that servers that lose their data never start an empty one.
 kubectlImage: registry.k8s.io/kubectl:v1.34.3

@@ -68,7 +68,7 @@ class Shards(Cluster):
             self.restart(self.leader(parent))
         leader, phase = self.leader(parent), "copying"
         watched = Connection(self.port + leader)
-        command = [self.binary, "split", "--at", at, "--accept-reordering", "--timeout", "10m"]
+        command = [self.binary, "split", "--at", at, "--accept-reordering", "--spread", "--timeout", "10m"]
         command += ["--servers", ",".join(map(self.address, parent))]
         with concurrent.futures.ThreadPoolExecutor() as threads:
             splitting = threads.submit(run, *command)

@@ -141,7 +141,7 @@ pub enum Command {
     Restore(RestoreArgs),
     /// Reconnect shards to each other after a restore or recovery
     Meet(MeetArgs),
-    /// Import data from Redis or Valkey into an empty cluster
+    /// Import data from Redis or Valkey into an empty cluster or database
     Import(Box<ImportArgs>),
     /// Copy selected keys into the cluster from another server, such as a restored one
     Copy(CopyArgs),
@@ -185,6 +185,9 @@ pub struct UpArgs {
     /// Allow the first split of the cluster in an existing --dir: see `pontoon split --help`
     #[arg(long)]
     pub accept_reordering: bool,
+    /// Don't pin the empty databases at the first split: see `pontoon split --help`
+    #[arg(long)]
+    pub spread: bool,
     /// Directory for data and logs, created if missing
     #[arg(long, value_name = "DIR", default_value = "pontoon-data")]
     pub dir: PathBuf,

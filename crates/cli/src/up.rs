@@ -60,7 +60,7 @@ pub fn run(mut args: UpArgs) -> Result<(), Failure> {
     let proxy = proxy::start(&plan, args.proxy_port)?;
     let mut directory = Directory::open(&args.dir, args.size, args.shards).map_err(Failure::new)?;
 
-    let mut splitter = Splitter::new(args.pin, Instant::now());
+    let mut splitter = Splitter::new(args.pin, args.spread, Instant::now());
     let mut supervisor = Supervisor::start(&plan, &mut directory, !args.no_restart).map_err(Failure::new)?;
     let observations = poller::start(&plan)?;
     let mut report = Report::new(&plan, &directory, proxy, json, Instant::now());

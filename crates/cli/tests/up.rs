@@ -336,7 +336,8 @@ fn a_refused_first_split_leaves_the_cluster_as_it_was() {
 fn different_pins_are_refused_after_a_split() {
     let directory = data_directory();
     let (dir, port) = (directory.path().join("data"), free_ports(3) + 1);
-    let start = |pins: &str| Up::spawn_with(&dir, port, &["--size", "1", "--shards", "2", "--pin", pins]);
+    let start =
+        |pins: &str| Up::spawn_with(&dir, port, &["--size", "1", "--shards", "2", "--spread", "--pin", pins]);
     for pins in ["1:9000,2:0", "1:9000"] {
         start(pins).expect("ready: 2 shards");
     }

@@ -4,6 +4,9 @@
 {{- $steps = prepend $steps (dict "name" "pin" "args" (list "pin" (join "," .) "--timeout" "1m")) }}
 {{- end }}
 {{- $split := ternary (list "split" "--accept-reordering") (list "split") (default false .Values.acceptReordering) }}
+{{- if .Values.spread }}
+{{- $split = append $split "--spread" }}
+{{- end }}
 {{- range include "pontoon.shards" . | fromJsonArray | initial }}
 {{- $steps = append $steps (dict "name" (printf "split-%s" .) "args" (concat $split (list "--at" .))) }}
 {{- end }}

@@ -13,6 +13,9 @@ The shard keeps its lower slots, and the upper slots move to new servers that fo
 Before you split, run `pontoon config cluster-mode strict`, and start one new server for each of the \
 shard's voters with `pontoon serve --join ADDRESS --for-split`. Shards can't be merged again.
 
+The first split pins each empty database other than 0, so that an application that arrives later \
+still gets a database that behaves like a single Redis server. --check lists these pins.
+
 The split starts once this command, all running proxies and the archiver have logged in to every new \
 server. Keep the command running: the split continues after Ctrl-C, but those logins are no longer \
 checked. If a shard already starts at the --at slot, the command succeeds without changing anything.
@@ -40,6 +43,10 @@ pub struct SplitArgs {
     /// Required for the first split if an unpinned database contains keys
     #[arg(long)]
     pub accept_reordering: bool,
+    /// Don't pin the empty databases at the first split. They then behave like Redis Cluster, and
+    /// can never be pinned
+    #[arg(long)]
+    pub spread: bool,
     /// Don't check that clients, proxies and the archiver can log in to the new servers
     #[arg(long)]
     pub skip_logins: bool,
@@ -54,7 +61,7 @@ pub struct SplitArgs {
 #[command(after_help = "\
 All keys in a pinned database belong to one slot, so the database stays on one shard and behaves \
 like a single Redis server through the proxy. Cluster clients can't use it. You can change pins only \
-before the first split, so pin a few spare databases too. The command prints the resulting pins.
+before the first split, which also pins each empty database other than 0. The command prints the resulting pins.
 
 Examples:
   pontoon pin

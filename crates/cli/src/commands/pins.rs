@@ -8,7 +8,7 @@ use pontoon_cli_support::{
     remote::info::{Row, answers},
     terminal::{failure::Failure, output},
 };
-use pontoon_resp::cluster::SlotRange;
+use pontoon_resp::cluster::{Pins, Slot, SlotRange};
 
 use super::cluster::AdminClient;
 use crate::args::{PinArgs, UnpinArgs};
@@ -33,11 +33,19 @@ fn change(call: &CallArgs, pins: impl IntoIterator<Item = (u8, String)>) -> Resu
     Ok(())
 }
 
-/// Suggests a command that pins these databases. Slots are assigned in bit-reversed order, so the
-/// first splits separate adjacent databases.
+/// Suggests a command that pins these databases.
 pub(super) fn suggestion(databases: &[u8]) -> String {
-    let pin = |database: &u8| format!("{database}:{}", u16::from(*database).reverse_bits() >> 2);
-    format!("pontoon pin {}", databases.iter().map(pin).collect::<Vec<_>>().join(","))
+    format!("pontoon pin {}", evenly(databases))
+}
+
+/// Chooses slots for these databases in bit-reversed order, so that they are evenly spaced, and the
+/// first splits separate adjacent databases.
+pub(super) fn evenly(databases: &[u8]) -> Pins {
+    let mut pins = Pins::default();
+    for database in databases {
+        pins.set(*database, Slot::new(u16::from(*database).reverse_bits() >> 2));
+    }
+    pins
 }
 
 /// Describes a shard's pinned databases and the cross-slot requests that its servers have seen.

@@ -8,6 +8,7 @@ use pontoon_admin::{Member, MemberRole, ServerStatus};
 use pontoon_cli_support::{
     remote::{
         access::Access,
+        import::used_databases,
         info::{ANSWER_TIMEOUT, Probe, STATUS},
         polling::{Unmet, wait_until},
         shards::{self, Shard},
@@ -18,9 +19,10 @@ use pontoon_cli_support::{
         progress::{Progress, Unit},
     },
 };
+use pontoon_kv::Database;
 use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
-use super::cluster::AdminClient;
+use super::{cluster::AdminClient, pins};
 use crate::args::SplitArgs;
 
 /// Timeout for each request.
@@ -61,6 +63,9 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     })?;
     if in_progress.is_none() {
         check::run(&shard, at, &args, deadline)?;
+        if shard.is_unsharded() && !args.spread {
+            pin_empty_databases(&shard, args.check)?;
+        }
     } else if args.check {
         return Err(Failure::new(
             "the shard is already being split: wait for the split to finish, or use --cancel",
@@ -74,6 +79,31 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     }
     let (lower, upper) = shard.slots.split(at).expect("the servers have checked the slot");
     print_result(lower, upper);
+    Ok(())
+}
+
+/// Pins the databases that nobody uses yet, because the first split is the last chance. Database 0
+/// stays spread, since it's the only one that most cluster clients can use.
+fn pin_empty_databases(shard: &Shard, is_dry_run: bool) -> Result<(), Failure> {
+    let mut parent = client(shard);
+    let pinned = parent.current_status()?.pins;
+    let used = used_databases(parent.call(&["INFO", "keyspace"])?);
+    let is_spare = |database: &u8| pinned.get(*database).is_none() && !used.contains(&u64::from(*database));
+    let spare: Vec<u8> = (1..Database::COUNT).filter(is_spare).collect();
+    if spare.is_empty() {
+        return Ok(());
+    }
+    let new = pins::evenly(&spare);
+    if is_dry_run {
+        output::print_line(format_args!(
+            "the split will pin the empty databases, unless you add --spread: {new}"
+        ));
+        return Ok(());
+    }
+    for (database, slot) in new.iter() {
+        parent.call(&["PONTOON", "PIN", &database.to_string(), &slot.to_string()])?;
+    }
+    output::print_line(format_args!("pinned the empty databases: {new}"));
     Ok(())
 }
 

@@ -27,6 +27,8 @@ const QUIET_TIME: Duration = Duration::from_secs(10);
 pub struct Splitter {
     /// The pins that are yet to be set.
     pins: Option<Pins>,
+    /// Whether the first split leaves the empty databases unpinned.
+    spreads: bool,
     is_strict: bool,
     running: Option<Child>,
     next_attempt: Instant,
@@ -41,9 +43,10 @@ enum Step {
 }
 
 impl Splitter {
-    pub fn new(pins: Option<Pins>, now: Instant) -> Splitter {
+    pub fn new(pins: Option<Pins>, spreads: bool, now: Instant) -> Splitter {
         Splitter {
             pins,
+            spreads,
             is_strict: false,
             running: None,
             next_attempt: now,
@@ -80,7 +83,7 @@ impl Splitter {
         let failed = |error| Failure::new(format_args!("cannot run `pontoon {}`: {error}", step.command()));
         let Some(child) = &mut self.running else {
             if now >= self.next_attempt {
-                self.running = Some(step.spawn(plan).map_err(failed)?);
+                self.running = Some(step.spawn(plan, self.spreads).map_err(failed)?);
             }
             return Ok(());
         };
@@ -115,12 +118,12 @@ impl Splitter {
 }
 
 impl Step {
-    fn spawn(self, plan: &Plan) -> io::Result<Child> {
+    fn spawn(self, plan: &Plan, spreads: bool) -> io::Result<Child> {
         let mut command = Command::new(env::current_exe()?);
         command.args(self.command().split_whitespace());
         if let Step::Split(_) = self {
             // All servers have the same host and settings, and `up` has checked its own flag.
-            command.args(["--skip-logins", "--accept-reordering"]);
+            command.args(["--skip-logins", "--accept-reordering"]).args(spreads.then_some("--spread"));
         }
         let servers: Vec<String> = plan.ids().map(|node| plan.address(node)).collect();
         // The user's variables may describe another cluster.

@@ -8,6 +8,7 @@ mod copy;
 mod data;
 mod encode;
 mod export;
+mod import_databases;
 mod import_files;
 mod import_link;
 mod import_scan;

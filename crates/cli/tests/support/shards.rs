@@ -18,12 +18,12 @@ impl Cluster {
 
     /// Splits the shard of server `contact` at this slot, and waits until the new shard serves.
     /// `ids` are stopped servers of [`Cluster::start_some`], as many as the shard has voters. Their
-    /// node ids may differ from these. Sets `cluster-mode strict`.
+    /// node ids may differ from these. Sets `cluster-mode strict`, and pins nothing.
     pub fn split(&mut self, contact: usize, at: u16, ids: &[usize]) {
         self.start_for_split(contact, ids);
         assert_eq!(self.connect(contact).call(&["CONFIG", "SET", "cluster-mode", "strict"]), Reply::Ok);
         let shard = self.shard_of(contact).expect("the server runs").to_string();
-        let flags = ["--accept-reordering", "--skip-logins", "--timeout", "60s"];
+        let flags = ["--accept-reordering", "--spread", "--skip-logins", "--timeout", "60s"];
         let ended = self
             .run_at(contact, &[&["split", "--shard", &shard, "--at", &at.to_string()], &flags[..]].concat());
         assert_eq!(ended.code, 0, "{}\n{}", ended.stderr, self.logs());
