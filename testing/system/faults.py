@@ -60,6 +60,10 @@ class Machines:
     def cut(self, machine):
         self.drop(machine, ",".join(host for other, host in self.HOSTS.items() if other != machine))
 
+    def heal(self, machine):
+        """Stops dropping a machine's packets."""
+        run(*self.on(machine, ["nft", "flush", "ruleset"]))
+
     def drop(self, machine, others):
         rules = f"""table ip fault {{
             chain input {{ type filter hook input priority 0; ip saddr {{ {others} }} drop; }}

@@ -17,6 +17,7 @@ use pontoon_kv::Limits;
 use pontoon_net::{
     Stream, Streams, Transport, multiplexer::Side, tls::Accepted, unauthenticated::Unauthenticated,
 };
+use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -48,6 +49,11 @@ const FRESH_BYTES_MAX: usize = 512 << 10;
 
 /// Limit on the kernel's send queue, in which a short reply can't overtake a download.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
+
+/// The kernel probes an idle transport at this interval, and ends it once the proxy's machine has
+/// been silent for [`SILENCE_MAX`]. Until then, the server keeps popping jobs for that proxy.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 type Socket = (Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>);
 
@@ -111,6 +117,9 @@ pub(super) async fn serve_transport(
     };
     move_socket(stream, &reactor)?;
     pontoon_os::limit_unsent(stream, UNSENT_BYTES_MAX);
+    let probes = TcpKeepalive::new().with_time(PROBE_INTERVAL).with_interval(PROBE_INTERVAL);
+    SockRef::from(&*stream).set_tcp_keepalive(&probes)?;
+    pontoon_os::limit_unacknowledged(stream, SILENCE_MAX)?;
     let origin = Arc::new(Origin {
         service,
         client: connection.host.state.client.clone(),
