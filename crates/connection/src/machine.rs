@@ -220,7 +220,7 @@ impl<S> ConnectionMachine<S> {
 
     /// Sends the client away, because the server is stopping: requests that haven't begun are
     /// refused, and the connection closes after the last reply.
-    pub fn on_stop(&mut self, host: &impl Host, now: Instant) {
+    pub fn on_stop(&mut self, host: &mut impl Host, now: Instant) {
         self.phase.send_away(self.awaits_request(), host, now);
     }
 

@@ -56,6 +56,19 @@ fn a_stopping_server_closes_idle_clients_one_by_one() {
     }
 }
 
+/// A proxy that hangs delays the stop no longer than many idle clients would.
+#[test]
+fn a_stopping_server_gives_a_proxy_time_to_move_a_subscriber() {
+    for (is_proxied, is_subscriber, time) in [(true, true, 750), (true, false, 100), (false, true, 100)] {
+        let mut driver = if is_proxied { Driver::proxied() } else { Driver::direct() };
+        driver.host.recipient.is_subscriber = is_subscriber;
+        driver.stop();
+        let elapsed: Duration =
+            std::iter::from_fn(|| driver.end().is_none().then(|| driver.sleep())).take(5).sum();
+        assert_eq!((elapsed, driver.end()), (time * MS, Some(End::Orderly)));
+    }
+}
+
 #[test]
 fn the_last_request_of_an_idle_client_is_refused() {
     let mut driver = Driver::direct();

@@ -29,6 +29,10 @@ const LAST_REQUEST_TIME: Duration = Duration::from_millis(100);
 /// that their clients don't reconnect to the other servers at the same moment.
 /// Tested by `connection/tests/phases.rs: a_stopping_server_closes_idle_clients_one_by_one`.
 const CLOSING_MS_MAX: u64 = 900;
+/// A stopping server keeps a proxied subscriber until the proxy has had time to choose another
+/// server. Otherwise, the subscriber would have no link meanwhile, and wouldn't be counted.
+/// Tested by `connection/tests/phases.rs: a_stopping_server_gives_a_proxy_time_to_move_a_subscriber`.
+const MOVE_TIME: Duration = Duration::from_millis(750);
 
 #[derive(Debug)]
 pub(super) enum Phase {
@@ -166,14 +170,18 @@ impl Phase {
     }
 
     /// Makes the client leave, because the server is out of service, or else because it's stopping.
-    pub(super) fn send_away(&mut self, is_idle: bool, host: &impl Host, now: Instant) {
+    pub(super) fn send_away(&mut self, is_idle: bool, host: &mut impl Host, now: Instant) {
         if self.is_ending() {
             return;
         }
         let reason = self.outage().map_or(NotExecuted::Stopping, NotExecuted::OutOfService);
         *self = if is_idle {
-            let until = now + LAST_REQUEST_TIME + Duration::from_millis(host.place(CLOSING_MS_MAX));
-            Phase::LastRequest { reason, until }
+            let mut time = LAST_REQUEST_TIME + Duration::from_millis(host.place(CLOSING_MS_MAX));
+            let (_, recipient) = host.tracking();
+            if recipient.is_subscriber && recipient.is_proxied {
+                time = time.max(MOVE_TIME);
+            }
+            Phase::LastRequest { reason, until: now + time }
         } else {
             Phase::Refusing(reason)
         };

@@ -154,7 +154,7 @@ impl Driver {
     }
 
     pub fn stop(&mut self) {
-        self.machine.on_stop(&self.host, self.now);
+        self.machine.on_stop(&mut self.host, self.now);
         self.run();
     }
 

@@ -99,7 +99,7 @@ impl Connection<'_> {
                 Signal::Stop => {
                     // The requests in the socket get a refusal, too.
                     self.read_arrived(reader).await?;
-                    self.machine.on_stop(&self.host, Instant::now().into_std());
+                    self.machine.on_stop(&mut self.host, Instant::now().into_std());
                 }
             }
         }

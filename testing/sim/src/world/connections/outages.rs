@@ -27,7 +27,7 @@ impl World {
     pub(in crate::world) fn stop_connections(&mut self, server: Server) {
         let now = self.connections.instant(self.now);
         for connection in self.connections.open.values_mut().filter(|open| open.server == server) {
-            connection.machine.on_stop(&connection.host, now);
+            connection.machine.on_stop(&mut connection.host, now);
             connection.woken.wake_by_ref();
         }
     }
