@@ -77,10 +77,11 @@ fn an_unknown_write_is_fenced_before_later_ones() {
 }
 
 #[test]
-fn a_long_abandoned_pipeline_is_cut_only_if_others_are_waiting() {
+fn a_long_pipeline_that_timed_out_is_cut_only_if_others_are_waiting() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, &["INCR n"; 10].join(";"));
+    script.pass(10);
     script.close(1);
     for _ in 0..8 {
         script.pass(500);
@@ -112,11 +113,54 @@ fn a_stalled_reader_with_writes_delays_others_briefly() {
     let metrics = script.router.metrics(script.now, 0, 0);
     assert!(metrics.contains("_barriers 1\n") && metrics.contains("_barrier_waiters 1\n"), "{metrics}");
     assert_eq!(script.pass(150), ["a < WRITE 1 1 1 DEL n"]);
-    assert_eq!(script.router.counts().cut_pipelines, 1);
+    assert_eq!(script.router.counts().cut_pipelines, 0);
 
     script.parts(1).0.buffers().to_client.clear();
-    assert_eq!(script.close(1), NOTHING, "the overtaken write is never sent");
-    assert!(script.parts(1).0.buffers().to_client.starts_with(b"-NOREPLICAS"));
+    assert_eq!(script.close(1), ["a < WRITE 2 1 1 INCR n"]);
+}
+
+#[test]
+fn the_pipeline_of_a_client_that_never_waited_finishes_beside_later_writes() {
+    // The proxy may notice the close late, which matters only if the client wants replies.
+    for (start, noticed_ms) in [("", 0), ("CLIENT REPLY OFF;", 100)] {
+        let mut script = Script::new();
+        script.connect(1);
+        script.send(1, &format!("{start}{}", ["INCR n"; 10].join(";")));
+        script.pass(noticed_ms);
+        script.close(1);
+        let mut lines = arrive(&mut script, 2, "DEL m");
+        for _ in 0..6 {
+            lines.extend([script.pass(125), script.reply(1, ":1")].concat());
+        }
+        assert!(lines.contains(&"a < WRITE 2 1 1 DEL m".to_string()), "{lines:?}");
+        assert_eq!(script.reply(1, ":1;:1;:1;:1").last().unwrap(), "1 is closed");
+        let counts = script.router.counts();
+        assert_eq!((counts.cut_pipelines, counts.unknown_requests), (0, 0));
+    }
+}
+
+#[test]
+fn only_a_limited_number_of_closed_pipelines_go_on_unordered() {
+    let mut script = Script::new();
+    for round in 1..=2 {
+        let clients = 1_000 * round..1_000 * round + 130;
+        clients.clone().for_each(|client| script.connect(client));
+        for client in clients.clone() {
+            script.stop_reading(client, 16 << 20);
+            script.send(client, "INCR n");
+            script.close(client);
+        }
+        script.pass(5);
+        arrive(&mut script, round, "DEL n");
+        assert!(script.pass(600).last().unwrap().ends_with("DEL n"));
+        assert_eq!(script.router.counts().cut_pipelines, 2 * round);
+        for client in clients {
+            let now = script.now;
+            let (relay, router) = script.parts(client);
+            relay.stop();
+            relay.end(now, router);
+        }
+    }
 }
 
 #[test]

@@ -29,6 +29,11 @@ const ABANDONED_TIME_MAX: Duration = Duration::from_millis(500);
 /// failover doesn't exhaust it.
 const STEP_TIME_MAX: Duration = Duration::from_millis(125);
 
+/// Maximum number of [detached](Budget::Detached) pipelines. Nothing slows their clients down, so
+/// they could otherwise take up all of the proxy's connections.
+/// Tested by `proxy/tests/barriers.rs: only_a_limited_number_of_closed_pipelines_go_on_unordered`.
+const DETACHED_MAX: usize = 128;
+
 /// Makes a new connection wait for the writes that earlier connections have abandoned.
 #[derive(Debug, Default)]
 pub(super) struct Arrival(ArrivalState);
@@ -79,6 +84,9 @@ enum Budget {
     },
     /// The pipeline goes on until a later connection's write has to wait for it.
     UsedUp,
+    /// The pipeline finishes without barriers. Its client never waited for a reply, so it has no
+    /// retry that these writes could overwrite.
+    Detached,
     /// Later connections have gone ahead, so no further write may be sent.
     Overtaken,
 }
@@ -146,7 +154,7 @@ impl Hangup {
             closed: Stamp(now, Some(client.id())),
             has_timed_out: lanes
                 .requests(client)
-                .any(|request| request.received_at + CLIENT_TIMEOUT_MIN <= now),
+                .any(|request| request.wants_reply && request.received_at + CLIENT_TIMEOUT_MIN <= now),
             passed: None,
             budget: Budget::Left { time: ABANDONED_TIME_MAX, counted_at: now },
             writes_end: None,
@@ -167,6 +175,18 @@ impl Hangup {
             || !env.router.logins.are_required
             || login.is_some_and(|login| env.router.logins.contains(login));
         self.budget.count_until(progress_at(lanes, client, env));
+        if self.budget == Budget::UsedUp
+            && is_authenticated
+            && !self.has_timed_out
+            && env.router.detached_pipelines < DETACHED_MAX
+        {
+            self.move_barriers(Vec::new(), false, env.router);
+            self.budget = Budget::Detached;
+            env.router.detached_pipelines += 1;
+        }
+        if self.budget == Budget::Detached {
+            return AbandonedWrites::Pending;
+        }
         let must_yield = !is_trusted || self.budget == Budget::UsedUp;
         if must_yield && env.router.shards().any(|shard| shard.barriers.has_writer_after(self.closed)) {
             self.budget = Budget::Overtaken;
@@ -201,6 +221,10 @@ impl Hangup {
     /// Lowers all of the connection's barriers, and returns when it was closed.
     pub(super) fn lower_barriers(&mut self, router: &mut Router) -> Stamp {
         self.move_barriers(Vec::new(), false, router);
+        if self.budget == Budget::Detached {
+            self.budget = Budget::Overtaken;
+            router.detached_pipelines -= 1;
+        }
         self.closed
     }
 

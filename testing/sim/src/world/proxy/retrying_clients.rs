@@ -18,6 +18,10 @@ use crate::{
 /// The application number of the first connection. Each connection has its own.
 pub(super) const FIRST: usize = 1 << 33;
 
+/// A client that closes sooner after its last write looks like one that never waits for replies, so
+/// the proxy may let its writes finish after later ones.
+const WAIT_US_MIN: u64 = 10 * MS;
+
 /// The behavior of a retrying client.
 #[derive(Debug, Clone, Copy)]
 pub struct Library {
@@ -39,7 +43,9 @@ pub(super) struct RetryingClient {
     phase: Phase,
     /// The time of the next step. Events at other times are outdated.
     steps_at: u64,
-    /// The pipelines during which a proxy has exited before it could fence their writes.
+    /// The time of the latest write.
+    wrote_at: u64,
+    /// The pipelines whose writes no proxy has fenced, because it exited or saw no timeout.
     unfenced: Vec<i64>,
 }
 
@@ -60,6 +66,7 @@ impl World {
             done: 0,
             phase: Phase::Pausing,
             steps_at: 0,
+            wrote_at: 0,
             unfenced: Vec::new(),
         });
         let id = clients.len() - 1;
@@ -121,6 +128,7 @@ impl World {
             (Phase::Pausing, Some(_)) => self.enter(id, beginning, 1),
             (Phase::Writing { sent, answered }, Some(connection)) if sent < library.pipeline => {
                 self.send_to_proxy(connection, &words(&format!("RPUSH attempts{id} {done}")));
+                self.proxy().retrying_clients[id].wrote_at = self.now;
                 let wait_us =
                     if sent + 1 < library.pipeline { self.rng.within((1, MS)) } else { library.timeout_us };
                 self.enter(id, Phase::Writing { sent: sent + 1, answered }, wait_us);
@@ -154,7 +162,12 @@ impl World {
     }
 
     fn abandon_attempt(&mut self, id: usize) {
-        let connection = self.proxy().retrying_clients[id].connection.take().expect("it's connected");
+        let now = self.now;
+        let client = &mut self.proxy().retrying_clients[id];
+        let connection = client.connection.take().expect("it's connected");
+        if now < client.wrote_at + WAIT_US_MIN {
+            client.unfenced.push(client.done.cast_signed());
+        }
         trace!(self, "a{connection} closes");
         self.counts.add("abandoned attempts", 1);
         self.close_at_proxy(connection);
