@@ -75,6 +75,19 @@ pub enum Mutant {
     /// Members are stored in the order in which raft-rs returns them.
     MembersNotSorted,
 
+    /// A read doesn't wait for the pending writes of its own server.
+    ReadOvertakesWrite,
+    /// A leader doesn't tell a follower about the pending writes of the keys that it reads.
+    LeaderHidesWrites,
+    /// A read overtakes an earlier read of its connection that is waiting for a write.
+    ReadOvertakesHeldRead,
+    /// A delayed subscription gets none of the messages that it has missed.
+    ReplaySkipsMessages,
+    /// A delayed subscription replays messages for a name that the client already had.
+    ReplayRepeatsMessages,
+    /// A proxy stays with a leader that has been replaced.
+    ProxyKeepsOldLeader,
+
     /// A leader that can't replicate keeps leading.
     StalledLeaderStays,
     /// A proxy judges a server by its heartbeats alone, although its requests hang.

@@ -15,6 +15,7 @@ use std::{
 
 use pontoon_clerk::machine::{ConnectionId, Endpoint};
 use pontoon_connection::protocol::{ApplyState, Condition, Role, Status};
+use pontoon_kv::mutants::{Mutant, planted};
 use tracing::info;
 
 use super::{Counts, Shard, choice, probe::Probe, retries::FailureCount};
@@ -94,6 +95,8 @@ struct Suspicion {
     outperformed_since: Option<Duration>,
     /// The route's [`ReplyCount`] at `since`, or when replies last showed that the server is up.
     replies: u64,
+    /// When the server stopped serving, if it claimed to lead at that time.
+    led_until: Option<Duration>,
 }
 
 impl ReplyCount {
@@ -286,9 +289,21 @@ impl Shard {
         let earlier = self.routes[at].suspicion.take();
         let reason = self.reason_to_leave(at, now)?;
         let replies = self.routes[at].links.get();
+        let leads = self.probe_of(&self.routes[at]).and_then(Probe::role) == Some(Role::Leader);
+        let led_until = match reason {
+            FailoverReason::Late | FailoverReason::Unfit => {
+                earlier.and_then(|earlier| earlier.led_until).or(leads.then_some(now))
+            }
+            _ => None,
+        };
+        if let Some(better) = led_until.and_then(|since| self.after_election(at, since, now)) {
+            return Some((FailoverReason::Unfit, better));
+        }
         let mut suspicion = match earlier {
-            Some(suspicion) if reason.continues(suspicion.reason) => Suspicion { reason, ..suspicion },
-            _ => Suspicion { reason, since: now, outperformed_since: None, replies },
+            Some(suspicion) if reason.continues(suspicion.reason) => {
+                Suspicion { reason, led_until, ..suspicion }
+            }
+            _ => Suspicion { reason, since: now, outperformed_since: None, replies, led_until },
         };
         if reason == FailoverReason::Unreachable
             && replies >= suspicion.replies + LOADED_REPLIES_MIN
@@ -315,6 +330,20 @@ impl Shard {
         } else {
             None
         }
+    }
+
+    /// Returns a server to use if another has replaced a leader that stopped serving at `since`.
+    /// That proves the old leader wrong, so there's no need to wait for more evidence.
+    fn after_election(&self, at: usize, since: Duration, now: Duration) -> Option<Endpoint> {
+        let serves = |endpoint: &Endpoint, probe: &Probe| {
+            endpoint.member != self.routes[at].endpoint.member
+                && probe.served.is_some_and(|served| served.answered_at >= since)
+                && !planted(Mutant::ProxyKeepsOldLeader)
+        };
+        self.best_server(now, |endpoint, probe| {
+            serves(endpoint, probe) && probe.role() == Some(Role::Leader)
+        })?;
+        self.best_server(now, serves)
     }
 
     fn reason_to_leave(&self, at: usize, now: Duration) -> Option<FailoverReason> {
