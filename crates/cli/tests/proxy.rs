@@ -266,7 +266,10 @@ fn session_limits_cause_no_client_errors() {
     (1..=50).for_each(|count| assert_eq!(client.receive(), Some(Reply::Integer(count))));
     assert_eq!(address(&mut client), link, "the server has refused no write");
     assert_eq!(cluster.connect(1).ask("CONFIG SET session-ttl 2000"), Reply::Ok);
+    // A running proxy would keep its last session alive.
+    proxy.process.signal(Signal::SIGSTOP);
     wait_until("the sessions expire", || cluster.figure(1, "raft_sessions") == Some(1));
+    proxy.process.signal(Signal::SIGCONT);
     assert_eq!(client.ask("INCR n"), Reply::Integer(51));
 }
 

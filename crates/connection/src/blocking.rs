@@ -357,6 +357,7 @@ impl WaitForData {
         let has_deadline = !self.is_taking() || planted(Mutant::PopHasDeadline);
         let request = match self.state {
             State::Counts if self.freshness != Freshness::Confirming => Request::LocalRead(command),
+            _ if command.is_read() => Request::BlockedRead(command),
             _ if has_deadline => Request::Plain(command),
             _ => Request::Take(command),
         };

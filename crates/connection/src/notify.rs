@@ -29,6 +29,6 @@ pub use self::{
     invalidations::Mailbox,
     notifier::{Notifier, SWITCH_MASTER},
     reporter::Reporter,
-    subscribers::{Cursors, Feed, Portion, Subscribers, Subscription},
+    subscribers::{Cursors, Feed, Portion, REPLAY_DELAY_MIN, Subscribers, Subscription},
     trackers::{Counts, Trackers},
 };

@@ -133,7 +133,8 @@ pub struct Greeting {
 /// The prefix that a proxy adds to a client's request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Envelope {
-    /// `PROXY AGAIN ms`: the request was first sent this long ago, and may have been executed.
+    /// `PROXY AGAIN ms`: the request was first sent this long ago, and may have been executed. A
+    /// blocking command's timeout and a subscription both begin at that time.
     pub age: Option<Duration>,
     /// `PROXY RANGE`: wraps the reply in an array, followed by the last slot that the shard owned
     /// at execution time. Errors from the server itself aren't wrapped.
@@ -265,7 +266,7 @@ impl Envelope {
 
     /// Splits a request into its [age](Self::age) and the remaining words.
     #[inline]
-    pub(crate) fn strip_age(words: &[Bytes]) -> (Option<Duration>, &[Bytes]) {
+    pub fn strip_age(words: &[Bytes]) -> (Option<Duration>, &[Bytes]) {
         if let [proxy, again, ms, _, ..] = words
             && proxy == PROXY
             && again == "AGAIN"

@@ -297,7 +297,7 @@ pub fn read_nothing<S>() -> Action<S> {
 /// Resolves each `$` in a call to an entry id and replies with [`Notice::Resolved`]. If the next
 /// server resolved `$` again, it would skip the entries added during the failover.
 pub fn resolve_ids<S>(mut call: BlockingCall, last_ids: Command) -> Action<S> {
-    Action::Task(Task::after_answer(Request::Plain(last_ids), move |_, answer| match answer {
+    Action::Task(Task::after_answer(Request::BlockedRead(last_ids), move |_, answer| match answer {
         Answer::Reply(ids @ Reply::Array(_)) => {
             call.set_last_ids(&ids);
             let command = &call.sources[0].attempt;

@@ -4,7 +4,7 @@
 //! The server [reports](crate::notify::Reporter) the change before confirming it, so that any later
 //! `PUBLISH` returns the correct subscriber count. Changes are pipelined, and share their reports.
 
-use std::{sync::Arc, task::Waker};
+use std::{sync::Arc, task::Waker, time::Duration};
 
 use bytes::Bytes;
 use pontoon_kv::{
@@ -44,21 +44,23 @@ pub fn may_follow_change(words: &[Bytes]) -> bool {
 /// Handles `SUBSCRIBE`, `PSUBSCRIBE` or `SSUBSCRIBE`.
 ///
 /// This server may be lagging, so the command asks for a read index, and skips the messages up to
-/// there. They may have been acknowledged before the client subscribed.
-pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], permit: Permit<S>) -> Action<S> {
-    subscribe_in(None, topic, names, permit)
+/// there. They may have been acknowledged before the client subscribed. If the command was delayed,
+/// here or for `age` in a proxy, the messages since it was sent follow its confirmations.
+pub fn subscribe<S: 'static>(topic: Topic, names: &[Bytes], age: Duration, permit: Permit<S>) -> Action<S> {
+    subscribe_in(None, topic, names, age, permit)
 }
 
 /// Handles `SSUBSCRIBE` from a direct client in cluster mode, which is redirected if another shard
 /// owns the slot of the first channel. The caller must check that the others have the same slot.
 pub fn subscribe_in_slot<S: 'static>(names: &[Bytes], permit: Permit<S>) -> Action<S> {
-    subscribe_in(Some(Slot::of(&names[0])), Topic::ShardChannel, names, permit)
+    subscribe_in(Some(Slot::of(&names[0])), Topic::ShardChannel, names, Duration::ZERO, permit)
 }
 
 fn subscribe_in<S: 'static>(
     slot: Option<Slot>,
     topic: Topic,
     names: &[Bytes],
+    age: Duration,
     permit: Permit<S>,
 ) -> Action<S> {
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
@@ -67,7 +69,7 @@ fn subscribe_in<S: 'static>(
     }
     let names: Arc<[Bytes]> = copies(names).into();
     let own_names = names.clone();
-    let mut last_slot = None;
+    let mut round = None;
     let task = Task::new(move |state, wakeup| {
         let subscription = own(state, permit);
         match wakeup.answer {
@@ -77,17 +79,17 @@ fn subscribe_in<S: 'static>(
                 subscription.cancel_change();
                 return Progress::Answer(Answer::moved(slot));
             }
-            Some(Answer::ReadIndex { index, slots }) => {
+            Some(Answer::ReadIndex { index, time, slots }) => {
                 subscription.on_read_index(index);
-                last_slot = Some(slots.last);
+                round = Some((time, slots.last));
             }
             Some(failure) => {
                 subscription.cancel_change();
                 return Progress::Answer(failure);
             }
-            None if last_slot.is_none() => return Progress::Wait(None),
             None => {}
         }
+        let Some((time, last_slot)) = round else { return Progress::Wait(None) };
         let permitted = match subscription.poll_change(wakeup.waker, wakeup.now, wakeup.is_closing) {
             Readiness::Wait(until) => return Progress::Wait(until),
             Readiness::TooManyPatterns => Err(reply::error(
@@ -98,8 +100,13 @@ fn subscribe_in<S: 'static>(
         };
         Progress::Replies(match permitted {
             Ok(subscription) => {
-                subscription.last_slot = last_slot;
-                confirm(Direction::Subscribe, topic, &own_names, subscription)
+                subscription.last_slot = Some(last_slot);
+                // As replies, these reach a proxy's client together with the confirmation, or not
+                // at all, so a second failover can neither lose nor repeat them.
+                let missed = subscription.missed_messages(time, age);
+                let mut replies = confirm(Direction::Subscribe, topic, &own_names, subscription);
+                replies.extend(missed.iter().map(|delivery| push_of(delivery)));
+                replies
             }
             Err(error) => {
                 own(state, permit).cancel_change();
@@ -236,16 +243,20 @@ pub fn encode_messages(
 }
 
 pub(crate) fn encode_deliveries(deliveries: &[Arc<Delivery>], protocol: Protocol, output: &mut impl Sink) {
-    for Delivery { pattern, message, .. } in deliveries.iter().map(Arc::as_ref) {
-        let word = match pattern {
-            Some(_) => "pmessage",
-            None if message.audience == Audience::ShardChannel => "smessage",
-            None => "message",
-        };
-        let parts = [word.into()]
-            .into_iter()
-            .chain(pattern.clone())
-            .chain([message.channel.clone(), message.text.clone()]);
-        pontoon_resp::encode(&Reply::Push(parts.map(Reply::Bytes).collect()), protocol, output);
+    for delivery in deliveries {
+        pontoon_resp::encode(&push_of(delivery), protocol, output);
     }
+}
+
+fn push_of(Delivery { pattern, message, .. }: &Delivery) -> Reply {
+    let word = match pattern {
+        Some(_) => "pmessage",
+        None if message.audience == Audience::ShardChannel => "smessage",
+        None => "message",
+    };
+    let parts = [word.into()]
+        .into_iter()
+        .chain(pattern.clone())
+        .chain([message.channel.clone(), message.text.clone()]);
+    Reply::Push(parts.map(Reply::Bytes).collect())
 }

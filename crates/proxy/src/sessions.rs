@@ -182,9 +182,10 @@ impl Sessions {
     }
 
     /// Closes the sessions that nobody has used since the last sweep, and keeps the others alive.
+    /// The last one stays, or a rare write would wait for a session while later reads overtake it.
     pub(crate) fn sweep(&mut self) {
         for PooledSession { session, .. } in
-            self.idle.drain(..self.unused.saturating_sub(self.spares())).collect::<Vec<_>>()
+            self.idle.drain(..self.unused.saturating_sub(self.spares().max(1))).collect::<Vec<_>>()
         {
             self.close(session);
         }

@@ -98,6 +98,42 @@ fn the_proxy_quickly_leaves_a_partitioned_or_stopping_server() {
 }
 
 #[test]
+fn a_leader_that_hangs_is_left_as_soon_as_its_successor_serves() {
+    let mut script = with_request();
+    script.set(&["a"], Server::Waits(Role::Leader));
+    script.set(&["b", "c"], Server::Waits(Role::Follower));
+    assert_eq!(script.pass(400), NOTHING);
+    script.set(&["b"], Server::Serves(Role::Leader));
+    assert_eq!(script.pass(30), ["1 -> b"]);
+}
+
+#[test]
+fn neither_a_transfer_nor_a_stale_leader_causes_a_failover() {
+    let mut script = with_request();
+    script.set(&["a", "b", "c"], Server::Waits(Role::Follower));
+    script.pass(100);
+    script.set(&["a", "c"], Server::Serves(Role::Follower));
+    script.set(&["b"], Server::Serves(Role::Leader));
+    script.pass(500);
+    assert_eq!(script.failovers(), NOTHING);
+
+    let mut script = with_request();
+    script.set(&["a", "b"], Server::Waits(Role::Leader));
+    script.pass(1_000);
+    assert_eq!(script.failovers(), NOTHING);
+}
+
+#[test]
+fn an_idle_proxy_keeps_a_session_for_its_next_write() {
+    let mut script = Script::new();
+    script.connect(1);
+    script.send(1, "INCR n");
+    script.reply(1, ":1");
+    script.pass(70_000);
+    assert_eq!(script.send(1, "INCR n"), ["a < WRITE 1 2 2 INCR n"]);
+}
+
+#[test]
 fn a_removed_server_is_not_asked_for_the_members() {
     let mut script = Script::new();
     script.set(&["a"], Server::Serves(Role::Leaving));

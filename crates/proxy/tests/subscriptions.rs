@@ -68,6 +68,39 @@ fn a_failover_resends_only_the_unconfirmed_changes() {
 }
 
 #[test]
+fn a_subscription_behind_an_unsubscription_of_its_name_asks_for_no_replay() {
+    let mut script = before_split();
+    script.send(1, "UNSUBSCRIBE k;SUBSCRIBE k;SUBSCRIBE l");
+    answer(&mut script, "a", "+k", 5, &[]);
+    script.lose_link(1);
+    script.pass(5);
+    assert_eq!(changes(script.reply(1, "+OK")), ["a < SUBSCRIBE k", "a < AGAIN 5 SUBSCRIBE l"]);
+}
+
+#[test]
+fn a_second_failover_discards_a_replay_together_with_its_confirmation() {
+    let mut script = before_split();
+    script.send(1, "SUBSCRIBE k");
+    for (ms, resent) in [(5, "a < AGAIN 5 SUBSCRIBE k"), (20, "b < AGAIN 25 SUBSCRIBE k")] {
+        assert_eq!(script.reply(1, "+k;+missed"), NOTHING);
+        script.lose_link(1);
+        script.pass(ms);
+        assert_eq!(changes(script.reply(1, "+OK")), [resent]);
+    }
+    assert_eq!(answer(&mut script, "b", "+k;+missed", 5, &["k"]), ["1 < +k", "1 < +missed"]);
+}
+
+#[test]
+fn the_replays_of_all_shards_follow_one_confirmation() {
+    let mut script = after_split();
+    script.send(1, "SUBSCRIBE k l");
+    assert_eq!(answer(&mut script, "x", "+k;+l;+of-x", 5, &["k", "l"]), NOTHING);
+    let mut lines = answer(&mut script, "a", "+k;+l;+of-a", 5, &["k", "l"]);
+    lines[2..].sort();
+    assert_eq!(lines, ["1 < +k", "1 < +l", "1 < +of-a", "1 < +of-x"]);
+}
+
+#[test]
 fn each_change_goes_to_all_shards_at_once() {
     let mut script = after_split();
     let sent = changes(script.send(1, "SUBSCRIBE k;PING;UNSUBSCRIBE k"));
@@ -140,7 +173,10 @@ fn a_confirmation_reveals_a_shard_that_gets_all_changes() {
     let mut lines = answer(&mut script, "a", "+k", 4, &["k"]);
     lines.extend(script.pass(200));
     assert_eq!(lines, ["1 -> x"]);
-    assert_eq!(changes(script.reply_from(1, "x", "+OK")), ["x < SUBSCRIBE k", "x < SUBSCRIBE l"]);
+    assert_eq!(
+        changes(script.reply_from(1, "x", "+OK")),
+        ["x < AGAIN 200 SUBSCRIBE k", "x < AGAIN 200 SUBSCRIBE l"]
+    );
     assert_eq!(answer(&mut script, "x", "+k", 8, &["k"]), ["1 < +k"]);
 }
 

@@ -1,6 +1,6 @@
 //! The inputs and outputs of a [`Replica`](crate::Replica).
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use pontoon_kv::{
     Applied, Change, ClusterTime, Command, CostlyFailure, Credentials, DiskSpace, Entry, Guard, Index,
@@ -50,6 +50,9 @@ pub enum Request {
     /// Like [`Request::LocalRead`], but also observes every write that was acknowledged more than a
     /// second ago. A member without such a recent read index asks for one, as for any other read.
     RecentRead(Command),
+    /// A blocked client's linearizable read, which doesn't [follow writes](Read::follows_writes).
+    /// They wake the client anyway, and on a busy queue, each job would cost another commit.
+    BlockedRead(Command),
     /// Waits like a linearizable read, but executes nothing. The answer is [`Answer::ReadIndex`].
     ReadIndex,
     /// A read that [may overtake](Read::may_overtake) others.
@@ -117,6 +120,7 @@ impl Request {
             | Request::Guarded(_, command)
             | Request::LocalRead(command)
             | Request::RecentRead(command)
+            | Request::BlockedRead(command)
             | Request::UnorderedRead { command, .. }
             | Request::Take(command)
             | Request::WithId(_, command) => Some(command),
@@ -160,6 +164,27 @@ pub struct Read {
     pub deadline: u64,
     /// Whether the read needn't wait for the earlier reads of its connection.
     pub may_overtake: bool,
+    /// Whether the read waits for the writes of its keys that arrived before it.
+    pub follows_writes: bool,
+    /// See [`Sender::connection`].
+    pub connection: u32,
+}
+
+impl Read {
+    /// Creates a read that waits only for its read index.
+    pub fn new(ticket: Ticket, command: Command, deadline: u64) -> Read {
+        Read { ticket, command, deadline, may_overtake: false, follows_writes: false, connection: 0 }
+    }
+}
+
+/// When a request got its read index. The request arrived at `clock` minus `delay` at the latest,
+/// unless the cluster clock has run slow in between.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RoundTime {
+    /// The leader's clock during the request's ReadIndex round.
+    pub clock: ClusterTime,
+    /// The time from the request's arrival to the start of that round. It's long in an election.
+    pub delay: Duration,
 }
 
 /// An event for [`Replica::step`](crate::Replica::step).
@@ -419,6 +444,8 @@ pub enum Answer {
     ReadIndex {
         /// Every write that was acknowledged before the request is at or below this index.
         index: Index,
+        /// When the index was taken.
+        time: RoundTime,
         /// The slots that the shard owns now.
         slots: SlotRange,
     },

@@ -137,8 +137,8 @@ pub use gate::needed_level;
 pub use gossip::{Gossip, MetadataGossip, Readiness, Transfer};
 pub use health::{Condition, Fault, Health, MemberHealth, Part, Slowness, StepDownReason};
 pub use io::{
-    Answer, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request, Sender, Ticket,
-    Unknown,
+    Answer, Input, LogRead, NotExecuted, Outage, Output, Persist, Read, Recipient, Request, RoundTime,
+    Sender, Ticket, Unknown,
 };
 pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};

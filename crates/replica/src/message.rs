@@ -38,6 +38,7 @@ pub struct SnapshotMeta {
 #[repr(u8)]
 pub enum MessageKind {
     /// Proposals that a follower forwards to the leader: `entries`, without index and term.
+    /// `context` has hashes of the keys that they write, or is empty.
     Propose = 1,
     /// AppendEntries (Raft paper, 5.3): `index` and `log_term` of the previous entry, `entries`,
     /// `commit`.
@@ -69,10 +70,11 @@ pub enum MessageKind {
     /// The leader hands leadership over: the follower starts an election at once.
     TimeoutNow = 12,
     /// A follower asks the leader for a read index (thesis, 6.4). `entries[0].data` is the name
-    /// that the follower has given to its ReadIndex round.
+    /// that the follower has given to its ReadIndex round. `context` has hashes of the keys that it
+    /// reads, or is empty.
     ReadIndex = 13,
     /// The response to a [`MessageKind::ReadIndex`]: `index` is the read index of the round
-    /// `entries[0].data`; `clock`.
+    /// `entries[0].data`; `clock`. `context` has the uncommitted writes of the request's keys.
     ReadIndexResponse = 14,
     /// A question about the receiver's clients, or the answer to such a question, in `context`. The
     /// server handles it, not the replica.

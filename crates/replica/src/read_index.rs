@@ -12,32 +12,111 @@
 //! - If the leader and the asking member are a majority by themselves, as in a group of three, the
 //!   request itself is the confirmation ([`ReadIndex::on_read_index_request`]).
 //! - A single read asks only the followers that answered quickly a moment ago ([`ReadQuorum`]).
+//!
+//! A read also waits for the [pending writes](pending_writes) of its keys. A follower knows only
+//! its own, so it names its keys in the request, and the leader's response has the others.
 
+mod held_reads;
+mod pending_writes;
 mod read_quorum;
 mod reads;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    CallId, Index, NodeId,
+    CallId, ClusterTime, Command, Index, NodeId,
     mutants::{Mutant, planted},
 };
 use raft::{RawNode, StateRole, eraftpb};
 
+pub(crate) use self::pending_writes::Horizon;
 use self::{
+    pending_writes::{KEYS_MAX, KeyHash, PendingWrites},
     read_quorum::ReadQuorum,
     reads::{ReadIndexRequest, Reads},
 };
-use crate::{Message, convert, log::LogWindow};
+use crate::{Message, commit_notifier::CommitNotifier, convert, io::Read, log::LogWindow};
 
 type Raft = RawNode<LogWindow>;
+
+/// A follower asks the leader about the pending writes of at most this many keys per round.
+const ASKED_KEYS_MAX: usize = 1_024;
 
 /// The reads of this member and, on a leader, the read index requests of other members.
 #[derive(Default)]
 pub(crate) struct ReadIndex {
     pub(crate) reads: Reads,
     quorum: ReadQuorum,
+    pending_writes: PendingWrites,
 }
 
+// Order of arrival.
+impl ReadIndex {
+    /// Adds a read that waits for the pending writes of its keys. They must be looked up now: any
+    /// later, and the read would also wait for writes that arrived after it, and see them.
+    #[inline]
+    pub(crate) fn push_behind_writes(&mut self, read: Read) {
+        self.reads.push_behind(self.pending_writes.horizon_for(&read.command), read);
+    }
+
+    /// Takes note of a client's command that has been queued for the log under this number.
+    #[inline]
+    pub(crate) fn on_own_write(&mut self, number: u64, command: &Command, raft: &Raft) {
+        self.pending_writes.add_own(number, command, next_index(raft));
+    }
+
+    /// Returns the `context` of a proposal that this follower forwards. It saves the leader from
+    /// decoding the proposal.
+    pub(crate) fn announce_writes(&mut self) -> Bytes {
+        encode_keys(self.pending_writes.announce().into_iter())
+    }
+
+    pub(crate) fn on_forwarded_writes(&mut self, proposal: &Message, raft: &Raft) {
+        let keys = decode_keys(&proposal.context).take(KEYS_MAX);
+        self.pending_writes.add_forwarded(proposal.from, keys, next_index(raft));
+    }
+
+    /// Takes note of the pending writes in a leader's response, before raft-rs ends the round.
+    pub(crate) fn on_read_index_response(&mut self, response: &Message) {
+        let decode = |&[a, b, c, d, index @ ..]: &[u8; 12]| {
+            (KeyHash::from_le_bytes([a, b, c, d]), Index(u64::from_le_bytes(index)))
+        };
+        if let Some(round) = response.entries.first()
+            && !response.context.is_empty()
+        {
+            let writes = response.context.as_chunks().0.iter().take(ASKED_KEYS_MAX).map(decode).collect();
+            self.reads.on_leaders_writes(&round.data, &writes);
+        }
+    }
+
+    /// Ends the waits for the writes that have ended, or that take too long.
+    pub(crate) fn on_progress(&mut self, reached: Horizon, raft: &Raft) {
+        self.pending_writes.on_progress(reached);
+        self.reads.release_held(reached, Index(raft.raft.raft_log.committed));
+    }
+
+    pub(crate) fn on_leader_changed(&mut self, now: u64) {
+        self.pending_writes.on_leader_changed();
+        self.reads.ask_again(now);
+    }
+
+    /// Encodes the uncommitted writes of the keys in a follower's request.
+    fn writes_for(&self, request: &Message, raft: &Raft, notifier: &mut CommitNotifier) -> Bytes {
+        let mut writes = Vec::new();
+        for key in decode_keys(&request.context).take(ASKED_KEYS_MAX) {
+            if let Some(index) = self.pending_writes.index_for(request.from, key)
+                && index.0 > raft.raft.raft_log.committed
+                && !planted(Mutant::LeaderHidesWrites)
+            {
+                writes.extend(key.to_le_bytes().into_iter().chain(index.0.to_le_bytes()));
+                // Otherwise, the follower would hear of the commit only with the next heartbeat.
+                notifier.notify_at(index, request.from);
+            }
+        }
+        writes.into()
+    }
+}
+
+// Rounds.
 impl ReadIndex {
     pub(crate) fn on_tick(&mut self, raft: &mut Raft, now: u64) {
         self.release_withheld(raft);
@@ -60,6 +139,11 @@ impl ReadIndex {
         let round = Bytes::from([id.node.0.to_le_bytes(), id.nonce.to_le_bytes()].concat());
         let single = self.reads.is_single();
         raft.read_index(round.to_vec());
+        if let Some(request) = raft.raft.msgs.last_mut()
+            && request.msg_type == eraftpb::MessageType::MsgReadIndex
+        {
+            request.context = encode_keys(self.reads.waiting_keys().take(ASKED_KEYS_MAX));
+        }
         self.quorum.on_asked(round.clone(), single, &mut raft.raft.msgs);
         self.reads.start_round(round, now);
     }
@@ -67,9 +151,16 @@ impl ReadIndex {
     /// Ends a round: a majority has confirmed this leader, or the leader has answered this
     /// follower. The round's reads now wait until `index` is applied. Returns the responses to
     /// members whose requests shared the round.
-    pub(crate) fn on_confirmed(&mut self, round: &[u8], index: Index, raft: &Raft, now: u64) -> Vec<Message> {
+    pub(crate) fn on_confirmed(
+        &mut self,
+        round: &[u8],
+        index: Index,
+        clock: ClusterTime,
+        raft: &Raft,
+        now: u64,
+    ) -> Vec<Message> {
         self.quorum.on_confirmed(round);
-        let requests = self.reads.on_confirmed(round, index, now);
+        let requests = self.reads.on_confirmed(round, index, clock, now);
         if !leads(raft) {
             return Vec::new(); // The members ask the next leader.
         }
@@ -82,10 +173,16 @@ impl ReadIndex {
     /// request itself confirms the leader. The follower sent the request after its reads had
     /// arrived, and neither member was in a later term at that time. So no newer leader can have
     /// committed anything before the reads arrived.
-    pub(crate) fn on_read_index_request(&mut self, message: Message, raft: &Raft) -> Vec<Message> {
+    pub(crate) fn on_read_index_request(
+        &mut self,
+        message: Message,
+        raft: &Raft,
+        notifier: &mut CommitNotifier,
+    ) -> Vec<Message> {
+        let writes = self.writes_for(&message, raft, notifier);
         let Message { from, term, entries, .. } = message;
         let Some(entry) = entries.into_iter().next() else { return Vec::new() };
-        let request = ReadIndexRequest { from, round: entry.data };
+        let request = ReadIndexRequest { from, round: entry.data, writes };
         let both = [raft.raft.id, from.0].into_iter().collect();
         let confirmed = term.0 == raft.raft.term && raft.raft.prs().has_quorum(&both);
         let learns = raft.raft.prs().conf().learners().contains(&from.0);
@@ -115,6 +212,18 @@ fn leads(raft: &Raft) -> bool {
     raft.raft.state == StateRole::Leader
 }
 
+fn next_index(raft: &Raft) -> Index {
+    Index(raft.raft.raft_log.last_index() + 1)
+}
+
+fn encode_keys(keys: impl Iterator<Item = KeyHash>) -> Bytes {
+    keys.flat_map(KeyHash::to_le_bytes).collect()
+}
+
+fn decode_keys(context: &[u8]) -> impl Iterator<Item = KeyHash> {
+    context.as_chunks().0.iter().map(|key| KeyHash::from_le_bytes(*key))
+}
+
 fn answer(request: ReadIndexRequest, index: Index, raft: &Raft) -> Message {
     convert::message_from_raft(eraftpb::Message {
         msg_type: eraftpb::MessageType::MsgReadIndexResp,
@@ -122,6 +231,7 @@ fn answer(request: ReadIndexRequest, index: Index, raft: &Raft) -> Message {
         to: request.from.0,
         term: raft.raft.term,
         index: index.0,
+        context: request.writes,
         entries: vec![eraftpb::Entry { data: request.round, ..eraftpb::Entry::default() }].into(),
         ..eraftpb::Message::default()
     })

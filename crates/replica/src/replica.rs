@@ -38,7 +38,7 @@ use crate::{
     io::{Answer, Input, Output, Read, Ticket},
     leadership::{Leadership, SLOW_VOTE_FACTOR},
     log::{DiskProgress, LogWindow, SnapshotViews, Trim, WriteQueue},
-    read_index::ReadIndex,
+    read_index::{Horizon, ReadIndex},
     requests::Requests,
     sharding::Sharding,
     split::NewServer,
@@ -229,9 +229,11 @@ impl Replica {
         self.notify_commits();
         self.trim_log();
         self.collect_storage_requests();
-        for (ticket, index) in self.read_index.reads.take_index_only(self.applied) {
-            self.answers.push((ticket, Answer::ReadIndex { index, slots: self.members.slots }));
+        for (ticket, index, time) in self.read_index.reads.take_index_only(self.applied) {
+            self.answers.push((ticket, Answer::ReadIndex { index, time, slots: self.members.slots }));
         }
+        let reached = Horizon { own_writes: self.requests.command_numbers().start, applied: self.applied };
+        self.read_index.on_progress(reached, &self.raft);
         let reads = self.read_index.reads.take_ready(self.applied);
         if !reads.is_empty() {
             self.outputs.push(Output::Read(reads));

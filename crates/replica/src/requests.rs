@@ -18,6 +18,8 @@ mod server_session;
 mod step_limits;
 mod waiter;
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use pontoon_kv::{
     CallId, Change, ClusterId, Command, CostlyFailure, DiskSpace, Guard, Index, Members, NodeId, Outcome,
@@ -142,6 +144,16 @@ impl Requests {
         self.gate.admit(command_level(&command))?;
         self.session.push(ticket, sender, write_id, guard, command, deadline);
         Ok(())
+    }
+
+    /// Returns the arrival numbers from that of the oldest waiting command to that of the next one.
+    pub(crate) fn command_numbers(&self) -> Range<u64> {
+        self.session.arrivals()
+    }
+
+    /// Returns the most recently queued command, if it has this arrival number.
+    pub(crate) fn newest_command(&self, number: u64) -> Option<&Command> {
+        self.session.newest(number)
     }
 
     /// Sets whether a command, once proposed, keeps waiting for its outcome past its deadline.

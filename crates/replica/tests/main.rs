@@ -1,5 +1,6 @@
 //! The crate's integration tests, with a module for each subject.
 
+mod arrival_order;
 mod bootstrap;
 mod bounds;
 mod disk;

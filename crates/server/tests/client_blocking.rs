@@ -29,7 +29,7 @@ async fn subscribe(server: &Server) -> Client {
 /// Takes the next request of a server without a state machine.
 async fn next(server: &Server) -> (Ticket, Command) {
     match server.next_requests(1).await.remove(0) {
-        (ticket, Request::Plain(command) | Request::LocalRead(command)) if command.is_read() => {
+        (ticket, Request::BlockedRead(command) | Request::LocalRead(command)) if command.is_read() => {
             (ticket, command)
         }
         (ticket, Request::Take(command)) => (ticket, command),

@@ -1,10 +1,12 @@
 //! Subscription changes take effect on arrival, and only their confirmations wait for the cluster.
 
+use std::time::Duration;
+
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::protocol::{Notice, Position};
-use pontoon_kv::{Audience, Index, Message, Observer, Reply, WriteBatch};
-use pontoon_replica::{Answer, NotExecuted, Request, Ticket};
-use pontoon_resp::FrameParser;
+use pontoon_kv::{Audience, ClusterTime, Entry, Index, Message, Observer, Reply, WriteBatch};
+use pontoon_replica::{Answer, NotExecuted, Request, RoundTime, Ticket};
+use pontoon_resp::{FrameParser, cluster::SlotRange};
 use pontoon_server::core::Event;
 use tokio::io::AsyncReadExt;
 
@@ -49,13 +51,34 @@ impl Scene {
         self.server.run_machine();
     }
 
+    /// Like [`answer`](Self::answer), but without a state machine, whose own entries would break
+    /// the order of the backlog.
+    fn answer_without_log(&self, reads: Vec<Ticket>, answers: impl IntoIterator<Item = Answer>) {
+        self.server.core.answer(reads.into_iter().zip(answers).collect());
+        self.server.spawn_core(|events, core| {
+            for event in events {
+                let Event::Requests(_, reports) = event else { continue };
+                core.answer(
+                    reports.iter().map(|(ticket, _)| (*ticket, Answer::Reply(Reply::Integer(0)))).collect(),
+                );
+            }
+        });
+    }
+
     /// Applies an entry that publishes its index on each of these channels.
     fn publish(&self, index: u64, channels: &[&'static str]) {
+        self.publish_padded(index, channels, 0);
+    }
+
+    /// The entry is logged at ten times its index, in milliseconds.
+    fn publish_padded(&self, index: u64, channels: &[&'static str], padding: usize) {
+        let entry = Entry { index: Index(index), clock: ClusterTime(10 * index), ..Entry::default() };
+        self.server.core.notifier().subscribers.on_committed(&[entry]);
         let message = |channel: &&'static str| Message {
             index: Index(index),
             audience: Audience::Channel,
             channel: (*channel).into(),
-            text: index.to_string().into(),
+            text: format!("{index}{}", ".".repeat(padding)).into(),
         };
         let messages = channels.iter().map(message).collect();
         self.server.core.notifier().on_entries(Index(index), &WriteBatch::new(), messages);
@@ -110,6 +133,59 @@ async fn a_lagging_server_skips_messages_up_to_the_read_index() {
     scene.answer(reads, [100, 102].map(read_index));
     scene.expect(&["subscribe old :1", "message old 101", "message old 102", "subscribe new :2"]).await;
     scene.expect(&["message old 103", "message new 103"]).await;
+}
+
+/// The read index of a request that arrived right after entry `arrived` was logged.
+fn delayed(arrived: u64, index: u64) -> Answer {
+    let time =
+        RoundTime { clock: ClusterTime(10 * index), delay: Duration::from_millis(10 * (index - arrived)) };
+    Answer::ReadIndex { index: Index(index), time, slots: SlotRange::ALL }
+}
+
+#[tokio::test]
+async fn a_delayed_subscription_gets_the_messages_since_it_was_sent() {
+    let mut scene = Scene::direct().await;
+    let reads = scene.send(&["SUBSCRIBE a", "PSUBSCRIBE b*"]).await;
+    (100..=103).for_each(|index| scene.publish(index, &["a", "b", "c"]));
+    scene.answer_without_log(reads, [delayed(101, 103), delayed(102, 103)]);
+    scene.expect(&["subscribe a :1", "message a 102", "message a 103"]).await;
+    scene.expect(&["psubscribe b* :2", "pmessage b* b 103"]).await;
+    scene.publish(104, &["a"]);
+    scene.expect(&["message a 104"]).await;
+}
+
+#[tokio::test]
+async fn a_replay_repeats_no_message_of_an_earlier_subscription() {
+    let mut scene = Scene::direct().await;
+    scene.publish(100, &[]);
+    let reads = scene.send(&["SUBSCRIBE a b", "UNSUBSCRIBE b", "SUBSCRIBE a b c"]).await;
+    scene.publish(101, &["a", "b", "c"]);
+    scene.answer_without_log(reads, [read_index(100), delayed(100, 101), delayed(100, 101)]);
+    scene
+        .expect(&["subscribe a :1", "subscribe b :2", "message a 101", "message b 101", "unsubscribe b"])
+        .await;
+    scene.expect(&["subscribe a :1", "subscribe b :2", "subscribe c :3", "message c 101"]).await;
+    scene.client.send("PING\r\n").await;
+    scene.expect(&["pong"]).await;
+}
+
+#[tokio::test]
+async fn the_time_in_a_proxy_counts_toward_a_replay() {
+    let mut scene = Scene::direct().await;
+    scene.client = scene.server.connect_proxy().await;
+    (100..=103).for_each(|index| scene.publish(index, &["a"]));
+    let reads = scene.send(&["PROXY AGAIN 10 SUBSCRIBE a"]).await;
+    scene.answer_without_log(reads, [delayed(102, 103)]);
+    scene.expect(&["subscribe a :1", "message a 102", "message a 103"]).await;
+}
+
+#[tokio::test]
+async fn a_large_replay_keeps_the_newest_messages() {
+    let mut scene = Scene::direct().await;
+    (100..=103).for_each(|index| scene.publish_padded(index, &["a"], 400 << 10));
+    let reads = scene.send(&["SUBSCRIBE a"]).await;
+    scene.answer_without_log(reads, [delayed(100, 103)]);
+    scene.expect(&["subscribe a :1", "message a 102", "message a 103"]).await;
 }
 
 #[tokio::test]

@@ -137,6 +137,6 @@ async fn a_stale_count_neither_skips_a_key_nor_ends_a_call() {
         let server = Server::start().await;
         let _client = server.send("BLPOP a b 0.001\r\n").await;
         server.answer_next(Reply::Array(vec![stale, Reply::Integer(1)])).await;
-        assert!(matches!(&server.next().await[0].1, Request::Plain(count) if count.is_read()));
+        assert!(matches!(&server.next().await[0].1, Request::BlockedRead(_)));
     }
 }

@@ -1,5 +1,6 @@
 //! Checks of the properties that must hold in every run, one per file.
 
+mod arrival_order;
 mod bounded_memory;
 mod clock_rate;
 mod cluster_clock;
@@ -36,6 +37,7 @@ use self::{
 };
 use crate::world::{Disk, DiskLog, Synced};
 
+pub(crate) use arrival_order::ArrivalOrder;
 pub use bounded_memory::{Leftovers, check_sessions};
 pub(crate) use durable_membership::check_durable_membership;
 pub(crate) use eviction_policy::{ProtectedKeys, VOLATILE_PREFIX};

@@ -1,5 +1,6 @@
 //! Scripted runs: rare situations that random faults would take a long time to reach.
 
+mod arrival_order;
 mod clocks;
 mod complete_results;
 mod figure_8;
@@ -35,6 +36,8 @@ const LOG_BYTES_MAX: u64 = 1_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Script {
+    /// A read on any server waits for an uncommitted write of its key
+    ArrivalOrder,
     /// Requests to a deposed leader end within a second after the partition heals
     BlockedCallsEnd,
     /// Members that are two changes behind can't elect a leader under the old membership
@@ -43,6 +46,8 @@ pub enum Script {
     ClockRepair,
     /// An operator resets a clock that ran a year ahead, and keys keep their TTLs
     ClockReset,
+    /// A proxy quickly leaves a cut-off leader, and a subscription misses no message meanwhile
+    DelayedSubscription,
     /// Exactly the subscribers that miss keyspace notifications lose their proxy connections
     DroppedEvents,
     /// A request in an expired session is refused
@@ -106,6 +111,15 @@ impl Script {
         setup.config.member_check_ticks = 4;
         setup.config.limits.session_ttl_ms = 5_000;
         match self {
+            Script::ArrivalOrder | Script::DelayedSubscription => {
+                setup.scheduling_us_max = MS;
+                setup.steady_proxy_links = true;
+                if self == Script::ArrivalOrder {
+                    setup.sync_us = (arrival_order::SYNC_US, arrival_order::SYNC_US);
+                    // The script takes the next entry for its own write.
+                    setup.config.limits.session_ttl_ms = 60_000;
+                }
+            }
             // With one entry per message, the old entry arrives before the new leader's own entry.
             Script::Figure8 => setup.config.append_bytes_max = 1,
             Script::Import | Script::LateSnapshot | Script::LongSnapshot | Script::Standbys => {
@@ -130,10 +144,12 @@ impl Script {
         let leader = world.leader();
         let leader = leader.ok_or_else(|| Violation::new("a cluster has a leader", "none".to_string()))?;
         match self {
+            Script::ArrivalOrder => arrival_order::reads(world, leader),
             Script::BlockedCallsEnd => blocked_calls_end(world, leader),
             Script::CandidateBehind => membership::candidate_behind(world, leader),
             Script::ClockRepair => clocks::clock_repair(world, leader),
             Script::ClockReset => clocks::clock_reset(world, leader),
+            Script::DelayedSubscription => arrival_order::delayed_subscription(world, leader),
             Script::DroppedEvents => complete_results::dropped_events(world, leader),
             Script::ExpiredStaysExpired => sessions::expired_stays_expired(world, leader),
             Script::ExpiringKeys => complete_results::expiring_keys(world, leader),

@@ -77,6 +77,14 @@ impl Backlog {
         self.start = None;
     }
 
+    /// Returns the earliest position after which this shard's messages are complete, and no split
+    /// has moved any of them to another shard.
+    pub(super) fn complete_from(&self, with_key_events: bool) -> Option<Position> {
+        let events = with_key_events.then_some(self.key_events.dropped);
+        let limits = [self.start?, self.slots_lost_at, self.published.dropped];
+        limits.into_iter().chain(self.origin).chain(events).max()
+    }
+
     /// Returns the messages after `position`, or `None` if any of them are missing.
     pub(super) fn after(
         &self,

@@ -10,6 +10,7 @@ mod gaps;
 mod lost_slots;
 mod mailbox;
 mod pacing;
+mod replay;
 mod subscription;
 
 use std::{
@@ -25,7 +26,6 @@ use parking_lot::{Mutex, RwLock};
 use pontoon_kv::{Audience, Index, Message, Topic, glob::matches_within};
 use pontoon_resp::cluster::SlotRange;
 
-use self::mailbox::Mailbox;
 pub(crate) use self::{
     changes::{Direction, Readiness},
     mailbox::{Delivery, Ledger, TOO_SLOW},
@@ -33,8 +33,10 @@ pub(crate) use self::{
 pub use self::{
     feed::{Cursors, Feed},
     pacing::Portion,
+    replay::REPLAY_DELAY_MIN,
     subscription::Subscription,
 };
+use self::{mailbox::Mailbox, replay::EntryTimes};
 use super::{SWITCH_MASTER, backlog::Backlog, reporter::Changes};
 
 /// Limit on a subscriber's unread messages, in bytes. A subscriber that exceeds it is disconnected.
@@ -84,6 +86,8 @@ pub struct Subscribers {
     has_feeds: AtomicBool,
     /// Number of [`Subscription`]s.
     clients: AtomicUsize,
+    /// Never held together with another lock.
+    entry_times: Mutex<EntryTimes>,
     ledger: Ledger,
     share_bytes: AtomicUsize,
 }

@@ -36,9 +36,8 @@ enum Outcome {
 /// Gives each lane a copy of `request`, which is a subscription change, or a `PING` behind one.
 pub(super) fn begin_change(request: PendingRequest, lanes: &mut Lanes, client: &mut Client, env: &mut Env) {
     lanes.add_missing(client, env.router);
-    let change = Change::new(request);
+    let change = client.subscription_changes_mut().push(request, env.now);
     let copies: Vec<_> = lanes.iter().map(|lane| (lane.shard(), change.copy_for(lane.shard()))).collect();
-    client.subscription_changes_mut().push(change);
     for (shard, copy) in copies {
         lanes.assign(copy, shard, client, env);
     }
@@ -80,7 +79,12 @@ fn outcome(oldest: &Change, lanes: &Lanes) -> Option<Outcome> {
     let error = replies().find(|replies| is_error(&replies[0]));
     let success = replies().find(|replies| !is_error(&replies[0]));
     Some(match (error, success) {
-        (Some(replies), None) | (None, Some(replies)) => Outcome::Agreed(joined(replies)),
+        (Some(error), None) => Outcome::Agreed(joined(error)),
+        (None, Some(first)) => {
+            // The shards' confirmations are equal, but each shard replays its own messages.
+            let messages = replies().skip(1).flat_map(|replies| oldest.messages_in(replies));
+            Outcome::Agreed(joined(&first.iter().chain(messages).cloned().collect::<Vec<_>>()))
+        }
         (Some(error), Some(_)) => Outcome::Failed(joined(error)),
         (None, None) => Outcome::Failed(oldest.first_error().expect("all lanes have refused").clone()),
     })

@@ -1,18 +1,23 @@
 //! Waiting reads, and the rounds that they share.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     ops::RangeInclusive,
+    time::Duration,
 };
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Index, NodeId,
+    ClusterTime, Index, NodeId,
     mutants::{Mutant, planted},
 };
 
+use super::{
+    held_reads::HeldReads,
+    pending_writes::{Horizon, KeyHash, key_hashes},
+};
 use crate::{
-    io::{Answer, Read, Ticket},
+    io::{Answer, Read, RoundTime, Ticket},
     requests::{Answers, GiveUp},
 };
 
@@ -43,6 +48,14 @@ pub(crate) struct ReadIndexRequest {
     pub(crate) from: NodeId,
     /// The name that the asking member has given to its own round.
     pub(crate) round: Bytes,
+    /// The pending writes of the keys that the member reads, encoded for the response.
+    pub(crate) writes: Bytes,
+}
+
+/// A read that asks only for its read index.
+struct IndexOnly {
+    arrived_us: u64,
+    time: RoundTime,
 }
 
 struct Round {
@@ -57,7 +70,8 @@ struct Round {
 ///
 /// A read passes through four places. It's in `waiting` until a round starts, in `rounds` until the
 /// leader has answered, in `confirmed` until the read index is applied, and in `executing` while
-/// the driver executes it in the background.
+/// the driver executes it in the background. A read that must wait for pending writes is in `held`
+/// before it's in `confirmed`.
 #[derive(Default)]
 pub(crate) struct Reads {
     waiting: Vec<Read>,
@@ -69,6 +83,9 @@ pub(crate) struct Reads {
     /// The duration of the last answered round.
     round_us: u64,
     uptime_us: u64,
+    /// The pending writes that the reads in `waiting` and `rounds` must see. Most have none.
+    awaited: BTreeMap<Ticket, Horizon>,
+    held: HeldReads,
     confirmed: BTreeMap<Index, Vec<Read>>,
     /// The start and the read index of the newest answered round.
     newest: Option<(u64, Index)>,
@@ -77,8 +94,8 @@ pub(crate) struct Reads {
     /// Deadlines of the reads that the driver executes.
     executing: BTreeMap<Ticket, u64>,
     /// The reads that ask only for their read index, and so never reach the driver.
-    index_only: BTreeSet<Ticket>,
-    /// Number of reads in `waiting`, `rounds` and `confirmed`.
+    index_only: BTreeMap<Ticket, IndexOnly>,
+    /// Number of reads in `waiting`, `rounds`, `held` and `confirmed`.
     len: usize,
 }
 
@@ -94,8 +111,34 @@ impl Reads {
 
     /// Adds a read that ends in [`take_index_only`](Self::take_index_only).
     pub(crate) fn push_index_only(&mut self, read: Read) {
-        self.index_only.insert(read.ticket);
+        let own = IndexOnly { arrived_us: self.uptime_us, time: RoundTime::default() };
+        self.index_only.insert(read.ticket, own);
         self.push(read);
+    }
+
+    /// Adds a read that also waits for pending writes, including those that the leader reports.
+    #[inline]
+    pub(super) fn push_behind(&mut self, awaited: Option<Horizon>, read: Read) {
+        if let Some(awaited) = awaited {
+            self.awaited.insert(read.ticket, awaited);
+        }
+        self.push(Read { follows_writes: true, ..read });
+    }
+
+    /// Returns the keys whose pending writes matter to the next round.
+    pub(super) fn waiting_keys(&self) -> impl Iterator<Item = KeyHash> {
+        self.waiting.iter().filter(|read| read.follows_writes).flat_map(|read| key_hashes(&read.command))
+    }
+
+    /// Makes a round's reads wait for the writes that the leader had when the round reached it.
+    pub(super) fn on_leaders_writes(&mut self, name: &[u8], writes: &BTreeMap<KeyHash, Index>) {
+        let Some(round) = self.rounds.iter().find(|round| round.name == name) else { return };
+        for read in round.reads.iter().filter(|read| read.follows_writes) {
+            if let Some(index) = key_hashes(&read.command).filter_map(|key| writes.get(&key)).max() {
+                let awaited = self.awaited.entry(read.ticket).or_default();
+                awaited.applied = awaited.applied.max(*index);
+            }
+        }
     }
 
     /// Adds a read that needs no round, and waits only until `index` is applied.
@@ -162,28 +205,68 @@ impl Reads {
     }
 
     /// Ends a round. Its reads now wait until `index` is applied. Returns the other members'
-    /// requests that shared the round.
-    pub(crate) fn on_confirmed(&mut self, name: &[u8], index: Index, now: u64) -> Vec<ReadIndexRequest> {
+    /// requests that shared the round. `clock` is the leader's, from after the round's start.
+    pub(crate) fn on_confirmed(
+        &mut self,
+        name: &[u8],
+        index: Index,
+        clock: ClusterTime,
+        now: u64,
+    ) -> Vec<ReadIndexRequest> {
         let Some(at) = self.rounds.iter().position(|round| round.name == name) else {
             return Vec::new();
         };
-        let round = self.rounds.remove(at).expect("the round was found there");
+        let mut round = self.rounds.remove(at).expect("the round was found there");
         self.round_timeout_ticks = 2 * (now - round.asked_at);
         self.round_us = self.uptime_us.saturating_sub(round.asked_us);
         self.newest = self.newest.max(Some((round.asked_us, index)));
+        if !self.index_only.is_empty() {
+            for read in &round.reads {
+                if let Some(own) = self.index_only.get_mut(&read.ticket) {
+                    let delay = Duration::from_micros(round.asked_us.saturating_sub(own.arrived_us));
+                    own.time = RoundTime { clock, delay };
+                }
+            }
+        }
+        if !self.awaited.is_empty() || !self.held.is_empty() {
+            round.reads = self.hold(round.reads, index);
+        }
         if !round.reads.is_empty() {
             append(self.confirmed.entry(index).or_default(), round.reads);
         }
         round.requests
     }
 
+    /// Holds the reads that must wait for a write, or for a held read. Returns the others.
+    fn hold(&mut self, reads: Vec<Read>, index: Index) -> Vec<Read> {
+        let mut others = Vec::with_capacity(reads.len());
+        for read in reads {
+            match self.awaited.remove(&read.ticket) {
+                None if !self.held.blocks(&read) => others.push(read),
+                awaited => self.held.push(read, index, awaited.unwrap_or_default(), self.uptime_us),
+            }
+        }
+        others
+    }
+
+    /// Passes the held reads whose wait is over on to [`take_ready`](Self::take_ready).
+    pub(super) fn release_held(&mut self, reached: Horizon, committed: Index) {
+        if !self.held.is_empty() {
+            let ready = self.held.take_ready(reached, committed, self.uptime_us);
+            append(self.confirmed.entry(reached.applied).or_default(), ready);
+        }
+    }
+
     /// Removes the index-only reads whose read index is applied, and returns each with its index.
-    pub(crate) fn take_index_only(&mut self, applied: Index) -> Vec<(Ticket, Index)> {
+    pub(crate) fn take_index_only(&mut self, applied: Index) -> Vec<(Ticket, Index, RoundTime)> {
         let mut ready = Vec::new();
         if !self.index_only.is_empty() {
             for (index, reads) in self.confirmed.range_mut(..=applied) {
-                let taken = reads.extract_if(.., |read| self.index_only.remove(&read.ticket));
-                ready.extend(taken.map(|read| (read.ticket, *index)));
+                reads.retain(|read| {
+                    let Some(own) = self.index_only.remove(&read.ticket) else { return true };
+                    ready.push((read.ticket, *index, own.time));
+                    false
+                });
             }
             self.len -= ready.len();
         }
@@ -246,6 +329,8 @@ impl Reads {
         self.ask_again(u64::MAX);
         self.newest = None;
         self.waiting.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
+        self.waiting.extend(self.held.take_if(|_| true));
+        self.awaited.clear();
     }
 
     /// Answers the clients that can't wait any longer. A read changes nothing, so it counts as not
@@ -257,8 +342,11 @@ impl Reads {
             let ended = reads.extract_if(.., |read| why.ends(read.deadline));
             answers.extend(ended.map(|read| (read.ticket, why.not_executed())));
         }
+        let ended = self.held.take_if(|read| why.ends(read.deadline));
+        answers.extend(ended.into_iter().map(|read| (read.ticket, why.not_executed())));
         for (ticket, _) in &answers[before..] {
             self.index_only.remove(ticket);
+            self.awaited.remove(ticket);
         }
         if !planted(Mutant::WaitersLeak) {
             self.len -= answers.len() - before;
@@ -281,16 +369,11 @@ mod tests {
     use crate::NotExecuted;
 
     fn read(reads: &mut Reads, ticket: u64) {
-        reads.push(Read {
-            ticket: Ticket(ticket),
-            command: Command::get("k"),
-            deadline: 100,
-            may_overtake: false,
-        });
+        reads.push(Read::new(Ticket(ticket), Command::get("k"), 100));
     }
 
     fn request(round: &'static str) -> ReadIndexRequest {
-        ReadIndexRequest { from: NodeId(2), round: round.into() }
+        ReadIndexRequest { from: NodeId(2), round: round.into(), writes: Bytes::new() }
     }
 
     #[test]
@@ -300,7 +383,7 @@ mod tests {
         reads.push_request(request("asked before"));
         reads.start_round("first".into(), 0);
         reads.push_request(request("asked after"));
-        let answered = reads.on_confirmed(b"first", Index(7), 0);
+        let answered = reads.on_confirmed(b"first", Index(7), ClusterTime(0), 0);
         let names: Vec<_> = answered.iter().map(|request| &request.round[..]).collect();
         assert_eq!(names, [b"asked before"], "a round proves nothing for later requests");
         assert_eq!(reads.take_ready(Index(7)).len(), 1);
@@ -310,17 +393,14 @@ mod tests {
     #[test]
     fn local_reads_reuse_a_read_index_for_a_second() {
         let recent = |reads: &mut Reads, committed| {
-            reads.push_recent(
-                Index(committed),
-                Read { ticket: Ticket(1), command: Command::get("k"), deadline: 100, may_overtake: false },
-            );
+            reads.push_recent(Index(committed), Read::new(Ticket(1), Command::get("k"), 100));
         };
         let mut reads = Reads::default();
         recent(&mut reads, 5);
         assert!(reads.wants_round(), "a restarted server may be behind its earlier replies");
         reads.start_round("round".into(), 0);
         reads.on_clock(999_999);
-        reads.on_confirmed(b"round", Index(7), 0);
+        reads.on_confirmed(b"round", Index(7), ClusterTime(0), 0);
         recent(&mut reads, 5);
         recent(&mut reads, 8);
         assert!(!reads.wants_round());
@@ -336,7 +416,7 @@ mod tests {
         let mut reads = Reads::default();
         (0..1_000).for_each(|_| reads.push_request(request("again")));
         reads.start_round("round".into(), 0);
-        assert_eq!(reads.on_confirmed(b"round", Index(1), 0).len(), 256);
+        assert_eq!(reads.on_confirmed(b"round", Index(1), ClusterTime(0), 0).len(), 256);
     }
 
     #[test]
@@ -364,7 +444,7 @@ mod tests {
         for now in 0..100 {
             reads.on_tick(now);
             if rounds > 0 && now - started == 14 {
-                reads.on_confirmed(&[rounds], Index(1), now);
+                reads.on_confirmed(&[rounds], Index(1), ClusterTime(0), now);
             }
             if reads.wants_round() {
                 started = now;
@@ -387,9 +467,9 @@ mod tests {
         read(&mut reads, 3);
         read(&mut reads, 4);
         assert!(!reads.wants_round());
-        reads.on_confirmed(b"first", Index(1), 0);
+        reads.on_confirmed(b"first", Index(1), ClusterTime(0), 0);
         reads.start_round("third".into(), 0);
-        reads.on_confirmed(b"third", Index(1), 0);
+        reads.on_confirmed(b"third", Index(1), ClusterTime(0), 0);
         assert_eq!(reads.take_ready(Index(1)).len(), 3);
     }
 }

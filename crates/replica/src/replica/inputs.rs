@@ -144,6 +144,7 @@ impl Replica {
             }
             // Forwarded proposals wait for the leader's next append.
             MessageKind::Propose => {
+                self.read_index.on_forwarded_writes(&message, &self.raft);
                 let from = message.from;
                 let mut entries = convert::message_to_raft(message).entries;
                 // Only the leader itself proposes a membership.
@@ -154,8 +155,13 @@ impl Replica {
             MessageKind::ProposalsDropped => return self.requests.on_dropped(message.index),
             // A follower asks for a read index.
             MessageKind::ReadIndex => {
-                let answer = self.read_index.on_read_index_request(message, &self.raft);
+                let answer =
+                    self.read_index.on_read_index_request(message, &self.raft, &mut self.commit_notifier);
                 return self.send_read_indexes(answer);
+            }
+            MessageKind::ReadIndexResponse => {
+                self.read_index.on_read_index_response(&message);
+                self.step_raft(message);
             }
             // Another initial member confirms that it has no data either.
             MessageKind::RequestPreVoteResponse if !message.reject && self.is_bootstrapping() => {

@@ -76,20 +76,25 @@ impl Replica {
     fn queue_request(&mut self, ticket: Ticket, sender: Sender, request: Request) -> Result<(), Refusal> {
         let deadline = self.now + self.config.request_timeout_ticks;
         let may_overtake = matches!(request, Request::UnorderedRead { .. });
-        let read = |command| Read { ticket, command, deadline, may_overtake };
+        let connection = sender.connection;
+        let read = |command| Read { may_overtake, connection, ..Read::new(ticket, command, deadline) };
+        let number = self.requests.command_numbers().end;
         let committed = Index(self.raft.raft.raft_log.committed);
         match request {
-            Request::Plain(command) if command.is_read() => self.read_index.reads.push(read(command)),
+            Request::Plain(command) if command.is_read() => self.read_index.push_behind_writes(read(command)),
             Request::WithId(write_id, command)
                 if write_id.kind == WriteKind::Unordered && command.is_read() =>
             {
-                self.read_index.reads.push(read(command));
+                self.read_index.push_behind_writes(read(command));
+            }
+            Request::UnorderedRead { command, is_recent: false } => {
+                self.read_index.push_behind_writes(read(command));
             }
             Request::ReadIndex => self.read_index.reads.push_index_only(read(Command::barrier())),
             Request::LocalRead(command) if self.leader().is_some() => {
                 self.read_index.reads.push_at(committed, read(command));
             }
-            Request::LocalRead(command) | Request::UnorderedRead { command, is_recent: false } => {
+            Request::LocalRead(command) | Request::BlockedRead(command) => {
                 self.read_index.reads.push(read(command));
             }
             Request::RecentRead(command) | Request::UnorderedRead { command, is_recent: true } => {
@@ -134,6 +139,9 @@ impl Replica {
                 self.requests.push_call(ticket, deadline, |call| Proposal::Admin { call, change })?;
             }
             Request::AwaitShards { patience_ms } => self.await_shards(ticket, patience_ms),
+        }
+        if let Some(command) = self.requests.newest_command(number) {
+            self.read_index.on_own_write(number, command, &self.raft);
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ impl Replica {
         let changed = self.leadership.observe(&self.raft.raft);
         if changed {
             self.requests.propose_again(self.now);
-            self.read_index.reads.ask_again(self.now);
+            self.read_index.on_leader_changed(self.now);
         }
         if changed && self.leads() {
             self.begin_clock();
@@ -71,8 +71,9 @@ impl Replica {
             }
         }
         for state in ready.take_read_states() {
+            let (index, clock) = (Index(state.index), self.read_time());
             let answers =
-                self.read_index.on_confirmed(&state.request_ctx, Index(state.index), &self.raft, self.now);
+                self.read_index.on_confirmed(&state.request_ctx, index, clock, &self.raft, self.now);
             self.send_read_indexes(answers);
         }
         let committed: Vec<_> =
@@ -162,7 +163,10 @@ impl Replica {
         let mut kept = Vec::new();
         for message in withheld.into_iter().map(convert::message_from_raft) {
             match message.kind {
-                MessageKind::Propose | MessageKind::HeartbeatResponse => self.messages.push(message),
+                MessageKind::Propose => {
+                    self.messages.push(Message { context: self.read_index.announce_writes(), ..message });
+                }
+                MessageKind::HeartbeatResponse => self.messages.push(message),
                 MessageKind::ReadIndex => {
                     self.messages.push(Message { term: Term(self.raft.raft.term), ..message });
                 }

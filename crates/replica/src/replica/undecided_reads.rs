@@ -18,7 +18,7 @@ impl Replica {
     pub(super) fn on_reads_undecided(&mut self, reads: Vec<(Ticket, Command)>) {
         for (ticket, command) in reads {
             let Some(deadline) = self.read_index.reads.take_executing(ticket) else { continue };
-            let read = Read { ticket, command: command.at_applied_time(), deadline, may_overtake: false };
+            let read = Read::new(ticket, command.at_applied_time(), deadline);
             if planted(Mutant::UndecidedReadSkipsLog) {
                 self.read_index.reads.push_at(self.applied, read);
                 continue;

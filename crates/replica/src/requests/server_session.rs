@@ -1,6 +1,9 @@
 //! The server's own session, in which it proposes the writes of all its clients.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+};
 
 use pontoon_kv::{CallId, Command, Guard, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind, WriteId};
 
@@ -42,6 +45,7 @@ pub(crate) struct ServerSession {
     /// The congestion window: the limit for `proposed`.
     proposed_max: usize,
     next_seq: u64,
+    next_arrival: u64,
     attempt: u32,
     /// Whether the state machine has skipped the oldest write since it was last proposed.
     has_priority: bool,
@@ -60,6 +64,8 @@ pub(crate) struct ServerSession {
 struct Write {
     /// The write's number in the session. 0: none yet.
     seq: u64,
+    /// The write's number in order of arrival. Unlike `seq`, it outlasts the session.
+    arrival: u64,
     sender: Sender,
     write_id: Option<WriteId>,
     guard: Guard,
@@ -84,6 +90,7 @@ impl ServerSession {
             proposed: 0,
             proposed_max: usize::MAX,
             next_seq: 1,
+            next_arrival: 0,
             attempt: 0,
             has_priority: false,
             bytes: 0,
@@ -105,6 +112,14 @@ impl ServerSession {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(crate) fn arrivals(&self) -> Range<u64> {
+        self.writes.front().map_or(self.next_arrival, |write| write.arrival)..self.next_arrival
+    }
+
+    pub(crate) fn newest(&self, arrival: u64) -> Option<&Command> {
+        self.writes.back().filter(|write| write.arrival == arrival).map(|write| &write.command)
     }
 
     /// Whether the session should be opened, or kept alive because it has been idle.
@@ -158,12 +173,14 @@ impl ServerSession {
         self.bytes += bytes;
         self.writes.push_back(Write {
             seq: 0,
+            arrival: self.next_arrival,
             sender,
             write_id,
             guard,
             command,
             waiter: Waiter::new(ticket, bytes, deadline),
         });
+        self.next_arrival += 1;
     }
 
     /// Sets whether a write waits for its outcome beyond its deadline, once it's proposed.

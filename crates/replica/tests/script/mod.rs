@@ -320,6 +320,11 @@ impl Script {
         self.step(Input::Message(Message { index: before, log_term, entries, commit, ..append }))
     }
 
+    /// Returns n1's latest message of this kind.
+    pub fn latest(&self, kind: MessageKind) -> Message {
+        self.sent.iter().rfind(|message| message.kind == kind).expect("n1 has sent one").clone()
+    }
+
     /// The leader loses all proposals that n1 has forwarded. Returns them.
     pub fn lose_forwarded(&mut self) -> Vec<Proposal> {
         let forwarded = self.sent.extract_if(.., |message| message.kind == MessageKind::Propose);

@@ -20,7 +20,7 @@ use std::{
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
-use pontoon_kv::{ClusterTime, Command, Limits, Members, Observer, Principal, ReadContext, acl::Users};
+use pontoon_kv::{ClusterTime, Command, Limits, Members, Principal, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Overload, Request, Ticket};
 use pontoon_resp::cluster::Pins;
 use tokio::sync::{
@@ -271,7 +271,7 @@ impl CoreHandle {
     }
 
     /// Returns an observer through which the state machine notifies this server's clients.
-    pub fn notifier(&self) -> impl Observer + use<> {
+    pub fn notifier(&self) -> Notifier {
         self.shared.notifier.clone()
     }
 

@@ -306,6 +306,7 @@ impl Core {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) {
+        self.handle.subscribers().on_committed(&entries);
         self.disk_threads.queued_entries.add(entry_bytes(&entries));
         self.submit(ApplyJob::Apply { entries, session: self.replica.session() });
     }

@@ -104,7 +104,7 @@ impl ReadScheduler {
             let key = |read: &Read| pontoon_kv::sole_key(&read.command).unwrap_or_default();
             let records = cached(&batch.iter().map(key).collect::<Vec<_>>());
             assert_eq!(records.len(), batch.len(), "there is a result for each read");
-            for (record, Read { ticket, command, deadline, may_overtake }) in
+            for (record, Read { ticket, command, deadline, may_overtake, .. }) in
                 records.into_iter().zip(&mut reads)
             {
                 let connection = connection_of(ticket);
@@ -278,12 +278,7 @@ mod tests {
 
     /// A read of one record, which may be cached.
     fn get(connection: u64, number: u64) -> Read {
-        Read {
-            ticket: ticket(connection, number),
-            command: Command::get("k"),
-            deadline: 100,
-            may_overtake: false,
-        }
+        Read::new(ticket(connection, number), Command::get("k"), 100)
     }
 
     /// A read that is always submitted.

@@ -260,6 +260,7 @@ impl Server {
                     | Request::LoggedRead(command)
                     | Request::Guarded(_, command)
                     | Request::LocalRead(command)
+                    | Request::BlockedRead(command)
                     | Request::Take(command)) = request
                     else {
                         panic!("only requests without a session: {request:?}")
@@ -350,7 +351,7 @@ pub async fn server_and_client() -> (Server, Client) {
 
 /// The answer to [`Request::ReadIndex`] in a cluster with one shard.
 pub fn read_index(index: u64) -> Answer {
-    Answer::ReadIndex { index: Index(index), slots: SlotRange::ALL }
+    Answer::ReadIndex { index: Index(index), time: Default::default(), slots: SlotRange::ALL }
 }
 
 fn apply(machine: &mut Machine<MemStore>, proposal: Proposal) -> Outcome {

@@ -1,6 +1,9 @@
 //! Subscriptions: a subscriber gets the messages of a channel in the order of each shard's log,
 //! without gaps or duplicates. It gets no message that was acknowledged before it subscribed,
 //! and every message that is published after the confirmation.
+//!
+//! A delayed subscription begins by the cluster clock, which random runs slow down. So only
+//! [a script](crate::scripts::Script::DelayedSubscription) checks where it begins.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +24,16 @@ pub(crate) struct MessageOrder {
     firsts: BTreeMap<ShardId, usize>,
     /// The latest position that has been acknowledged to its publisher.
     latest: usize,
+    /// Number of subscription changes so far that a failover or an outage has delayed.
+    delays: u64,
     subscriptions: Vec<Subscription>,
+}
+
+/// The moment at which a subscription was requested.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Moment {
+    acknowledged: usize,
+    delays: u64,
 }
 
 #[derive(Debug)]
@@ -47,16 +59,19 @@ impl MessageOrder {
         Ok(())
     }
 
-    /// The position of the latest acknowledged message, for [`on_subscribed`](Self::on_subscribed).
-    pub(crate) fn acknowledged(&self) -> usize {
-        self.latest
+    pub(crate) fn on_delay(&mut self) {
+        self.delays += 1;
     }
 
-    /// Records the confirmation of a subscription that was requested after the message at
-    /// `acknowledged`. Returns the subscription's number.
-    pub(crate) fn on_subscribed(&mut self, acknowledged: usize) -> usize {
+    /// Returns the present, for [`on_subscribed`](Self::on_subscribed).
+    pub(crate) fn now(&self) -> Moment {
+        Moment { acknowledged: self.latest, delays: self.delays }
+    }
+
+    /// Records the confirmation of a subscription. Returns the subscription's number.
+    pub(crate) fn on_subscribed(&mut self, requested: Moment) -> usize {
         self.subscriptions.push(Subscription {
-            acknowledged,
+            acknowledged: if requested.delays == self.delays { requested.acknowledged } else { 0 },
             executed: self.executed.len(),
             texts: Vec::new(),
         });

@@ -8,7 +8,7 @@ use pontoon_kv::Topic;
 use pontoon_resp::Reply;
 use pontoon_swarm::Rng;
 
-use super::{MessageOrder, Violation, ensure};
+use super::{MessageOrder, Violation, ensure, message_order::Moment};
 
 const PROPERTY: &str = "confirmations and messages agree with the subscriptions";
 
@@ -23,14 +23,13 @@ pub(crate) struct Change {
     topic: Topic,
     /// The names that haven't been confirmed yet. `None` stands for all of the topic's names.
     names: Option<VecDeque<Bytes>>,
-    /// See [`MessageOrder::acknowledged`].
-    acknowledged: usize,
+    requested: Moment,
 }
 
 impl Change {
     pub(crate) fn subscribe(channel: &'static str, order: &MessageOrder) -> Change {
         let names = Some([channel.into()].into());
-        Change { subscribes: true, topic: Topic::Channel, names, acknowledged: order.acknowledged() }
+        Change { subscribes: true, topic: Topic::Channel, names, requested: order.now() }
     }
 
     /// Draws a change of the subscriptions to `ticks`, to patterns for it, and to quiet names.
@@ -42,7 +41,7 @@ impl Change {
         let subscribes = rng.chance(0.6);
         let count = rng.within((subscribes.into(), 2));
         let names = (count > 0).then(|| (0..count).map(|_| Bytes::from(*rng.pick(&choices))).collect());
-        Change { subscribes, topic, names, acknowledged: order.acknowledged() }
+        Change { subscribes, topic, names, requested: order.now() }
     }
 
     /// The request, with spaces between its words.
@@ -88,7 +87,7 @@ impl Subscriber {
         let is_complete = names.is_empty();
         match name.clone() {
             Some(name) if change.subscribes => {
-                self.0.entry((topic, name)).or_insert_with(|| order.on_subscribed(change.acknowledged));
+                self.0.entry((topic, name)).or_insert_with(|| order.on_subscribed(change.requested));
             }
             Some(name) => _ = self.0.remove(&(topic, name)),
             None => {}

@@ -431,6 +431,12 @@ impl World {
         }
     }
 
+    pub(super) fn on_delayed_subscription(&mut self) {
+        self.counts.add("delayed subscription changes", 1);
+        self.applications.messages.on_delay();
+        self.applications.expiries.on_delay();
+    }
+
     pub(super) fn on_closed(&mut self, id: usize) {
         trace!(self, "a{id} has lost its connection");
         let application = &mut self.applications.all[id];

@@ -22,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
     Action, ConnectionMachine, Progress, RequestTimer, Task,
     blocking::wait_for_data,
-    notify::{BlockedClients, Mailbox, Subscription, Topic},
+    notify::{BlockedClients, Mailbox, REPLAY_DELAY_MIN, Subscription, Topic},
     protocol::{Control, Envelope, Status},
     proxy::{Proxied, check_cluster, check_shard, ping, read_locally, read_nothing, read_unordered, requeue},
     pubsub,
@@ -288,7 +288,7 @@ impl State {
                 pubsub::unsubscribe(topic, &words[1..], |own, _, _| Ok(&mut own.subscription))
             }
             (b"SUBSCRIBE" | b"PSUBSCRIBE", _) => {
-                pubsub::subscribe(topic, &words[1..], |own, _, _| Ok(&mut own.subscription))
+                pubsub::subscribe(topic, &words[1..], waited, |own, _, _| Ok(&mut own.subscription))
             }
             (_, Some(queue)) => {
                 queue.add(parse(words), limits).expect("transactions are small");
@@ -382,6 +382,9 @@ impl World {
         if attempt >> 32 == 0 {
             let now = self.connections.instant(self.now);
             return self.nodes[attempt as Server].process().reporter.on_answer(&answer, now);
+        }
+        if matches!(answer, Answer::ReadIndex { time, .. } if time.delay >= REPLAY_DELAY_MIN) {
+            self.on_delayed_subscription();
         }
         self.change_connection((attempt >> 32) as u32, |to| to.answers.push((attempt as u32, answer)));
     }

@@ -27,7 +27,7 @@ use super::{
     routes::address,
 };
 use crate::{
-    check::{Violation, check_durable_membership},
+    check::{ArrivalOrder, Violation, check_durable_membership},
     cluster::Server,
     time::{MS, SECOND},
     trace::trace,
@@ -83,6 +83,7 @@ pub(crate) struct Process {
     pub(super) published: Receiver<pontoon_kv::Message>,
     pub(super) reporter: Reporter,
     pub(crate) inbox: Vec<Input>,
+    arrivals: ArrivalOrder,
     iteration_is_due: bool,
     /// The log thread's queue.
     pub(crate) persists: VecDeque<Persist>,
@@ -251,6 +252,7 @@ impl World {
             reporter: Reporter::new(notifier.subscribers.clone(), node.id, self.now),
             notifier,
             published,
+            arrivals: ArrivalOrder::default(),
             inbox: Vec::new(),
             iteration_is_due: false,
             persists: VecDeque::new(),
@@ -427,6 +429,7 @@ impl World {
                 offered.push(meta.clone());
             }
             let has_members = matches!(input, Input::Members(_));
+            process.arrivals.on_input(&input, self.now);
             process.replica.step(input);
             // A real server also answers gossip in the middle of a batch.
             gossip.extend(has_members.then(|| process.replica.gossip()));
@@ -435,6 +438,9 @@ impl World {
         process.drop_refused(offered, &outputs);
         let status = process.replica.status();
         let has_changed_service = process.replica.outage() != outage;
+        let ordered = process.arrivals.on_outputs(&outputs, self.now);
+        let ordered = ordered.map(|reads| self.counts.add("reads behind pending writes", reads));
+        self.record(ordered);
         if status.local_reads > before.local_reads {
             let name = if self.shards() > 1 { "local reads after a split" } else { "local reads" };
             self.counts.add(name, status.local_reads - before.local_reads);

@@ -92,6 +92,7 @@ impl World {
             }
             Output::Apply(mut entries) => {
                 self.misread(server, &mut entries);
+                self.nodes[server].running().notifier.subscribers.on_committed(&entries);
                 return self.add_job(server, Job::Apply(entries));
             }
             Output::InstallSnapshot(meta) => return self.add_job(server, Job::Install(meta)),

@@ -30,7 +30,7 @@ use pontoon_clerk::{
     ClerkOptions,
     machine::{self as clerk, Input, Output},
 };
-use pontoon_connection::protocol::{Role, Status};
+use pontoon_connection::protocol::{Envelope, Role, Status};
 use pontoon_net::multiplexer::Side;
 use pontoon_proxy::{LinkEnd, Pipelines, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{Parsed, ReplyParser, RequestLimits, RequestParser, encode_request};
@@ -266,6 +266,11 @@ impl World {
                 while let Some(Parsed::Request(words)) = parser.parse(&mut bytes).expect("requests are RESP")
                 {
                     trace!(self, "connection {id} gets {words:?}");
+                    if let (Some(_), [name, ..]) = Envelope::strip_age(&words)
+                        && name.ends_with(b"SUBSCRIBE")
+                    {
+                        self.on_delayed_subscription();
+                    }
                     self.change_connection(id, |open| open.input.push_back(words));
                 }
             }

@@ -15,15 +15,20 @@
 //! is confirmed, although the subscriber stops being counted immediately.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
     task::Waker,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use pontoon_kv::{Index, Topic};
+use pontoon_kv::{
+    Index, Topic,
+    mutants::{Mutant, planted},
+};
+use pontoon_replica::RoundTime;
 
-use super::{MESSAGE_OVERHEAD_BYTES, Name, Subscription};
+use super::{Delivery, MESSAGE_OVERHEAD_BYTES, Name, Subscription};
 use crate::protocol::Position;
 
 /// Whether a change begins or ends subscriptions.
@@ -59,6 +64,9 @@ struct Change {
     topic: Topic,
     /// The claimed names, or `None` if there was no room for them.
     names: Option<Vec<Bytes>>,
+    /// The names of a subscription that were neither confirmed nor part of an earlier change. Only
+    /// for these can a [replay](super::replay) be sure to repeat no message.
+    new_names: BTreeSet<Bytes>,
     cut: Cut,
     /// The server's report must include its changes up to this number before the confirmation.
     number: u64,
@@ -110,15 +118,20 @@ impl Subscription {
         let subscribes = direction == Direction::Subscribe;
         let names = if names.is_empty() { self.counted(topic) } else { names.to_vec() };
         let patterns = if subscribes && topic == Topic::Pattern { &names[..] } else { &[] };
+        let is_new = |name: &&Bytes| {
+            let name = (topic, (*name).clone());
+            let is_known = self.names.contains(&name) || self.pending.claims.contains_key(&name);
+            subscribes && (!is_known || planted(Mutant::ReplayRepeatsMessages))
+        };
+        let new_names = names.iter().filter(is_new).cloned().collect();
         let claimed = self.with_room_for(patterns, |own| {
             for name in &names {
                 own.claim(&(topic, name.clone()), subscribes);
             }
         });
         let names = claimed.map(|()| names);
-        let change =
-            Change { direction, topic, names, cut: self.present(), number: self.last_change, deadline };
-        self.pending.changes.push_back(change);
+        let (cut, number) = (self.present(), self.last_change);
+        self.pending.changes.push_back(Change { direction, topic, names, new_names, cut, number, deadline });
     }
 
     /// Moves the oldest change's cut past the messages up to its read index, which must be applied.
@@ -144,6 +157,17 @@ impl Subscription {
             return Readiness::Wait(None);
         }
         Readiness::Ready
+    }
+
+    /// Returns the messages that the oldest change has missed because it was delayed, either here
+    /// or for `age` in a proxy. The change must be [ready](Readiness::Ready).
+    pub(crate) fn missed_messages(&self, time: RoundTime, age: Duration) -> VecDeque<Arc<Delivery>> {
+        let Change { topic, new_names, .. } = self.pending.oldest();
+        let cut = self.next_cut().expect("a change is pending").position;
+        match self.subscribers.position_of_request(time, age) {
+            Some(sent_at) => self.subscribers.replay(*topic, new_names, sent_at, cut),
+            None => VecDeque::new(),
+        }
     }
 
     /// Ends the oldest change, and applies it to the confirmed subscriptions one name at a time.

@@ -1,7 +1,10 @@
 //! The subscription changes that are waiting for confirmation. [`crate::relay::subscriptions`] has
 //! the protocol that confirms them.
 
-use std::collections::VecDeque;
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use pontoon_resp::cluster::ShardId;
@@ -21,6 +24,9 @@ pub(crate) struct SubscriptionChanges(VecDeque<Change>);
 #[derive(Debug)]
 pub(crate) struct Change {
     request: PendingRequest,
+    /// For a subscription, the time from which the client must get messages, even if a failover
+    /// delays it.
+    since: Option<Duration>,
     refusals: Vec<Refusal>,
 }
 
@@ -48,9 +54,33 @@ impl SubscriptionChanges {
         self.0.iter()
     }
 
-    /// Adds a change. The caller must give each lane a copy.
-    pub(crate) fn push(&mut self, change: Change) {
-        self.0.push_back(change);
+    /// Adds a change that follows the client's earlier requests now. The caller must give each
+    /// lane a copy.
+    pub(crate) fn push(&mut self, request: PendingRequest, now: Duration) -> &Change {
+        let since = (request.subscribes() && !self.unsubscribe_from(&request.words[1..])).then_some(now);
+        self.0.push_back(Change { request, since, refusals: Vec::new() });
+        self.0.back().expect("it was just added")
+    }
+
+    /// Whether a pending change may end a subscription to one of these names. After a failover, the
+    /// next server wouldn't know which of that name's messages the client already has.
+    fn unsubscribe_from(&self, names: &[Bytes]) -> bool {
+        let names: BTreeSet<&Bytes> = names.iter().collect();
+        let others = self.iter().filter(|change| change.since.is_none()).map(|change| &change.request);
+        others.filter(|request| request.is_subscription() && !request.subscribes()).any(|request| {
+            request.words.len() == 1 || request.words[1..].iter().any(|name| names.contains(name))
+        })
+    }
+
+    /// Returns how long the subscription at this position has been delayed, if a server should
+    /// replay the messages of that time.
+    pub(crate) fn delay_of(&self, position: u64, now: Duration) -> Option<Duration> {
+        let delay = now - self.0[self.find(position)?].since?;
+        (delay.as_millis() > 0).then_some(delay)
+    }
+
+    fn find(&self, position: u64) -> Option<usize> {
+        self.0.binary_search_by_key(&position, |change| change.request.position).ok()
     }
 
     /// Drops the changes at position `end` and later.
@@ -65,7 +95,7 @@ impl SubscriptionChanges {
 
     /// Records the end of a copy. If its change is still pending, the lane has refused the copy.
     pub(super) fn on_copy_ended(&mut self, copy: &PendingRequest, reply: &Bytes, router: &Router) {
-        if let Ok(at) = self.0.binary_search_by_key(&copy.position, |change| change.request.position) {
+        if let Some(at) = self.find(copy.position) {
             let is_skipped = router.shard(copy.shard).is_down();
             self.0[at].refusals.push(Refusal { shard: copy.shard, error: reply.clone(), is_skipped });
         }
@@ -73,8 +103,12 @@ impl SubscriptionChanges {
 }
 
 impl Change {
-    pub(crate) fn new(request: PendingRequest) -> Change {
-        Change { request, refusals: Vec::new() }
+    /// Returns the replayed messages that follow the confirmations in a server's replies.
+    pub(crate) fn messages_in<'a>(&self, replies: &'a [Bytes]) -> &'a [Bytes] {
+        match self.request.subscribes() {
+            true => replies.get(self.request.words.len() - 1..).unwrap_or_default(),
+            false => &[],
+        }
     }
 
     /// Returns the request that carries this change to one shard.

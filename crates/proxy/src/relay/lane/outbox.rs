@@ -26,7 +26,7 @@ use crate::{
         frames::{OVERTAKEN, UNKNOWN},
         link::Link,
         queue::{Dispatch, InFlight, Queue},
-        request::{PendingRequest, Progress},
+        request::{PendingRequest, Progress, Scope},
     },
     sessions::Need,
 };
@@ -165,6 +165,9 @@ impl Outbox {
             let request = self.queue.send(envelope.write.map(|(_, seq, _)| seq), began_at);
             envelope.age = match request.progress {
                 Progress::Answered(_) => continue,
+                _ if request.scope == Scope::Copy && request.subscribes() => {
+                    client.subscription_changes().delay_of(request.position, env.now)
+                }
                 Progress::Uncertain(at) => Some(env.now - at),
                 // The command's own timeout counts from then.
                 Progress::Tried(at) if request.kind.blocks() && at < env.now => Some(env.now - at),

@@ -125,6 +125,7 @@ fn execute(
              check before retrying";
         return Err(Reject::Other(text.to_string()));
     }
+    state.request_age = age.unwrap_or_default();
     let action = state.check(&command.spec, &words[1..]).and_then(|()| start(command, words, state, service));
     // If the cluster must agree on the command, an `AuditRecord` logs the outcome later.
     if command.is_audited && !action.as_ref().is_ok_and(|action| action.request().is_some()) {

@@ -146,12 +146,12 @@ pub(super) fn is_changing(state: &ConnectionState) -> bool {
     state.subscription.as_ref().is_some_and(Subscription::is_changing)
 }
 
-fn subscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(pubsub::subscribe(Topic::Channel, &words[1..], permit))
+fn subscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::subscribe(Topic::Channel, &words[1..], state.request_age, permit))
 }
 
-fn psubscribe(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(pubsub::subscribe(Topic::Pattern, &words[1..], permit))
+fn psubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    Ok(pubsub::subscribe(Topic::Pattern, &words[1..], state.request_age, permit))
 }
 
 /// Handles `SSUBSCRIBE`. Slots aren't checked for a proxy, which subscribes on every shard.
@@ -160,7 +160,7 @@ fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -
         check_channels(state.command, &words[1..], service)?;
         return Ok(pubsub::subscribe_in_slot(&words[1..], permit));
     }
-    Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], permit))
+    Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], state.request_age, permit))
 }
 
 /// Checks the user's permissions again, which may have changed while this server caught up.
