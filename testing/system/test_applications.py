@@ -1,16 +1,20 @@
 """Runs real applications in the recommended layout, where each process has its own proxy.
 
-The tests cover BullMQ, RQ, Celery, Sidekiq, Django's cache, Django Channels, socket.io, huey and redis-om.
+The tests cover BullMQ, RQ, Celery, Sidekiq, Django's cache, Django Channels, socket.io, express-session, huey and redis-om.
 """
 
 import collections
+import contextlib
+import os
 import signal
+import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from cluster import SERVERS, client_command, progress, run_client
+from cluster import SERVERS, Connection, client_command, eventually, progress, run_client
+from faults import APPLICATION
 from harness import both_forms
 from layout import FOLLOWER, LEADER, Layout
 
@@ -27,6 +31,7 @@ WITH_KILLS = {
 # A silent server's subscribers are counted for this long, as `SUBSCRIPTION_LEASE_MS` defines.
 LEASE_SECONDS = 6
 ANSWERED = "fetchSockets: answered"
+FAILOVERS = int(os.environ.get("PONTOON_CI_FAILOVERS", 20))
 
 
 @pytest.fixture
@@ -79,6 +84,60 @@ def test_celery_groups_with_kills(layout):
     progress(f"{layout.log('celery')}killed {kills} leaders")
     assert client.returncode == 0
     assert kills >= 3, "the groups returned too soon to meet several failovers"
+
+
+@contextlib.contextmanager
+def killed(layout, server):
+    layout.stop(server)
+    yield
+    layout.start_initial_member(server)
+
+
+@contextlib.contextmanager
+def cut_off(layout, server):
+    layout.machines.cut(server)
+    yield
+    layout.machines.heal(server)
+
+
+@pytest.mark.nightly
+@pytest.mark.tools("python-applications")
+@pytest.mark.parametrize("fault", [killed, Layout.frozen, cut_off], ids=["killed", "hung", "cut_off"])
+def test_celery_get_in_failovers(layout, fault):
+    """The caller's proxy has to leave the old leader, whereas the worker's proxy is already on a survivor."""
+    for number in range(FAILOVERS):
+        leader, name = layout.leader(), f"celery-{number}"
+        # A proxy avoids a server that has failed, so each failover needs new ones.
+        ports = layout.add_proxy(APPLICATION), *layout.add_proxies(leader % len(SERVERS) + 1)
+        proxies = layout.children[-2:]
+        command = client_command("python-applications", "celery_results.py", *ports, "prompted")
+        client = layout.spawn(name, command, stdin=subprocess.PIPE)
+        layout.await_log(name, "the worker is ready")
+        with fault(layout, leader):
+            client.communicate(b"\n")
+        assert client.returncode == 0, f"get failed in failover {number + 1}"
+        for proxy in proxies:
+            proxy.kill()
+        layout.run("wait")
+    progress(f"Celery: get returned in {FAILOVERS} of {FAILOVERS} failovers")
+
+
+@pytest.mark.nightly
+@pytest.mark.tools("express")
+@pytest.mark.parametrize("proxies", [1, 2])
+def test_express_session(new_cluster, proxies):
+    """A redirect reaches another application server while the first one is still storing the login."""
+    # On a small machine, the write's thread could wait for a CPU while another thread takes the read.
+    cluster = new_cluster("--fault-fsync-delay-ms", 2, "--network-threads", 1)
+    cluster.bootstrap()
+    first = cluster.start_proxy()
+    other = cluster.port + 10 * (proxies - 1)
+    if proxies == 2:
+        # Likewise, if this proxy had to wait for a CPU, the read would reach the cluster first.
+        os.sched_setscheduler(first.pid, os.SCHED_FIFO, os.sched_param(1))
+        cluster.spawn("other", [cluster.binary, "proxy", "--servers", cluster.addresses(), "--listen", f"127.0.0.1:{other}"])
+        eventually(lambda: Connection(other).call("GET", "ready"))
+    run_client("express", "express_session.js", cluster.port, other)
 
 
 @pytest.mark.nightly

@@ -1,4 +1,4 @@
-"""Awaits Celery results: python3 celery_results.py PORT WORKER_PORT groups|unawaited.
+"""Awaits Celery results: python3 celery_results.py PORT WORKER_PORT groups|unawaited|prompted.
 
 Celery subscribes to a result's channel without awaiting the confirmation, and then reads the result's key once.
 It misses a result that is published after that read, but before the subscription takes effect.
@@ -30,8 +30,14 @@ def unawaited():
     print(f"Celery: a result arrived after {UNAWAITED_TASKS} unawaited tasks")
 
 
+def prompted():
+    """Waits for a line of input, so that the caller can start a failover first."""
+    input()
+    assert total.delay([1, 2]).get(timeout=IDLE_SECONDS_MAX) == 3
+
+
 with worker(sys.argv[2]):
     # A worker that is still starting would be too slow for a race.
     assert total.delay([]).get(timeout=IDLE_SECONDS_MAX) == 0
     print("Celery: the worker is ready", flush=True)
-    {"groups": groups, "unawaited": unawaited}[sys.argv[3]]()
+    {"groups": groups, "unawaited": unawaited, "prompted": prompted}[sys.argv[3]]()
