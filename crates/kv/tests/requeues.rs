@@ -1,8 +1,8 @@
-//! A proxy puts back the elements of a blocking pop whose client has left.
+//! A proxy puts back the elements of a pop whose client has left.
 
 use pontoon_kv::{
-    Command, CommandError, Database, Limits, NodeId, Outcome, Refusal, Reply, Seq, SessionId, SessionKind,
-    WriteId, WriteKind, blocking::Waiter,
+    Command, CommandError, Database, FeatureLevel, Limits, NodeId, Outcome, Refusal, Reply, Seq, SessionId,
+    SessionKind, WriteId, WriteKind, blocking::Waiter,
 };
 
 use crate::{common::*, owners::linked};
@@ -60,6 +60,86 @@ fn a_requeue_undoes_each_kind_of_pop_exactly_once() {
         assert_eq!(requeue_as(&mut group, session, 3, "secret"), integer(0));
         assert_eq!(contents(&group), before, "{line}");
     }
+}
+
+/// Opens a proxy's session, in which a client executes these writes.
+fn write_all(group: &mut Group, writes: &[Command]) -> SessionId {
+    let session = group.open_kind(SessionKind::Client(linked(1, "secret")));
+    for (seq, write) in (1..).zip(writes) {
+        let kind = WriteKind::Ordered { after: Seq(0) };
+        let id = WriteId { kind, sender: linked(2, "secret"), ..write_id(session, seq, 1) };
+        assert!(matches!(group.apply_with_ids([(id, write.clone())])[..], [Outcome::Reply(_)]));
+    }
+    session
+}
+
+fn is_non_blocking_pop(command: &Command) -> bool {
+    command.spec().is_non_blocking_pop(command.args())
+}
+
+#[test]
+fn a_requeue_undoes_each_kind_of_non_blocking_pop_exactly_once() {
+    let mut group = Group::new();
+    group.run(&format!("RPUSH l a \"\" c {}", "long".repeat(5_000)));
+    group.run("ZADD z -inf a 0.1 b inf c");
+    group.run("SADD s a b c");
+    let contents = |group: &Group| {
+        ["LRANGE l 0 -1", "ZRANGE z 0 -1 WITHSCORES", "SMISMEMBER s a b c"].map(|line| group.read(line))
+    };
+    let before = contents(&group);
+    for (line, count) in [
+        ("LPOP l", 1),
+        ("LPOP l 3", 3),
+        ("RPOP l", 1),
+        ("RPOP l 9", 4),
+        ("LMPOP 2 none l LEFT COUNT 2", 2),
+        ("LMPOP 1 l RIGHT", 1),
+        ("ZPOPMIN z", 1),
+        ("ZPOPMAX z 2", 2),
+        ("ZMPOP 2 none z MIN COUNT 9", 3),
+        ("SPOP s", 1),
+        ("SPOP s 3", 3),
+        ("LPOP none", 0),
+        ("LPOP l 0", 0),
+        ("LPOP z", 0),
+        ("ZPOPMIN none 2", 0),
+    ] {
+        assert!(is_non_blocking_pop(&command(line)), "{line}");
+        let session = write_all(&mut group, &[command(line)]);
+        assert_eq!(contents(&group) != before, count > 0, "{line}");
+        for _ in 0..2 {
+            group.restart();
+            assert_eq!(requeue(&mut group, session), integer(count), "{line}");
+        }
+        assert_eq!(contents(&group), before, "{line}");
+    }
+}
+
+#[test]
+fn other_writes_that_take_elements_are_never_requeued() {
+    let (mut group, long_key) = (Group::new(), "k".repeat(257));
+    for line in ["RPUSH l a b c d e", "SADD s a", "SET text a", &format!("RPUSH {long_key} a")] {
+        group.run(line);
+    }
+    let lines =
+        ["LMOVE l m LEFT LEFT", "LREM l 1 b", "SMOVE s t a", "GETDEL text", &format!("LPOP {long_key}")];
+    let transaction = Command::batch(vec![command("LPOP l")]);
+    for write in lines.map(command).into_iter().chain([transaction]) {
+        assert!(!is_non_blocking_pop(&write), "{write:?}");
+        let session = write_all(&mut group, &[write]);
+        assert_eq!(requeue(&mut group, session), integer(0));
+    }
+    let session = write_all(&mut group, &[command("LPOP l"), command("GETDEL none")]);
+    assert_eq!(requeue_as(&mut group, session, 3, "secret"), integer(0));
+    assert_eq!(group.read("LLEN l"), Reply::Integer(1));
+}
+
+#[test]
+fn a_non_blocking_pop_is_not_requeued_at_an_old_level() {
+    let mut group = Group::at_level(FeatureLevel::first_with(|rules| rules.bloom_filters));
+    group.run("RPUSH l job");
+    let session = write_all(&mut group, &[command("LPOP l")]);
+    assert_eq!(requeue(&mut group, session), integer(0));
 }
 
 #[test]

@@ -92,10 +92,10 @@ pub enum WriteKind {
         /// The number of the write that must have been executed before this one. 0: none.
         after: Seq,
     },
-    /// Cancels the blocking pop with the previous sequence number, whose client has disconnected.
-    /// Any elements that it took are put back, and it can take none later. The reply is the number
-    /// of elements restored, or an array holding the error that prevented it. The proposal's
-    /// command is ignored.
+    /// Cancels the pop with the previous sequence number, whose client won't get the reply. Any
+    /// elements that it took are put back, and no write with a lower number can execute later. The
+    /// reply is the number of elements restored, or an array holding the error that prevented it.
+    /// The proposal's command is ignored.
     Requeue,
 }
 

@@ -34,7 +34,7 @@ impl Encoding for Session {
                 put_varint(out, client.floor.0);
                 if let Some(loan) = &client.loan {
                     put_varint(out, loan.borrower.0);
-                    Pop::write(loan.pop, out);
+                    Pop::write(loan.pop.as_ref(), out);
                 }
                 let mut before = client.floor;
                 for Record { seq, reply } in &client.records {

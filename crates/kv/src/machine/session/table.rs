@@ -174,7 +174,7 @@ impl Sessions {
     ) -> Result<Option<(Pop, Reply)>, StoreError> {
         if let Some(Session { kind: Kind::Client(client), .. }) = self.by_id.get(&requeue.session)
             && client.authorize(requeue).is_ok()
-            && let Some(pop) = client.loan.as_ref().and_then(|loan| loan.pop)
+            && let Some(pop) = client.loan.as_ref().and_then(|loan| loan.pop.clone())
             && let Some(last) = client.records.back()
             && last.seq.0.checked_add(1) == Some(requeue.seq.0)
         {
@@ -226,7 +226,12 @@ impl Sessions {
                 }
                 if let Some(loan) = &mut client.loan {
                     let is_last = || client.records.back().is_some_and(|last| last.seq == write_id.seq);
-                    loan.pop = if is_attempt && is_last() { Pop::of(command) } else { None };
+                    loan.pop = match write_id.kind {
+                        WriteKind::Attempt { .. } if is_last() => Pop::of_attempt(command),
+                        WriteKind::Ordered { .. } => Pop::of_write(command)
+                            .filter(|_| state.level.rules().requeues_non_blocking_pops && is_last()),
+                        _ => None,
+                    };
                     loan.borrower = write_id.sender.user;
                 }
                 changed = true;

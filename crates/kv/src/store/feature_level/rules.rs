@@ -29,6 +29,7 @@ const LEVEL_1: Rules = Rules {
     checks_stored_sizes: false,
     counts_unevictable_bytes: false,
     step_limits: false,
+    requeues_non_blocking_pops: false,
     consistency_check: false,
     database_users: false,
     nested_json: false,
@@ -87,6 +88,7 @@ const LEVEL_4: Rules = Rules {
     scorers: true,
     rereads_all_pending: true,
     database_imports: true,
+    requeues_non_blocking_pops: true,
     ..LEVEL_3
 };
 
@@ -115,6 +117,9 @@ pub struct Rules {
     pub counts_unevictable_bytes: bool,
     /// Whether a server may throttle costly writes by giving their proposals a step limit.
     pub step_limits: bool,
+    /// Whether a proxy's session remembers where a pop such as `LPOP` took its elements from, so
+    /// that a requeue can put them back.
+    pub requeues_non_blocking_pops: bool,
     /// Whether the members compare their states in the background.
     pub consistency_check: bool,
     /// Whether ACL rules can restrict a user to some databases.
