@@ -136,6 +136,8 @@ pub enum Cause {
     ExpiringCertificate,
     /// A server or a proxy can't use its changed TLS or password files.
     FailedReload,
+    /// A proxy can't write its journal, so a crash would lose popped jobs.
+    NoProxyJournal,
     /// The TLS certificate of a proxy, an archiver or another client expires soon.
     ExpiringClientCertificate,
     /// The server's TLS certificate doesn't cover the address that it advertises to clients.

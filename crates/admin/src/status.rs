@@ -256,6 +256,9 @@ pub struct Proxy {
     /// Whether the proxy can't load a changed TLS or password file, or its new password is wrong.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unusable_credentials: bool,
+    /// Whether the proxy can't write its journal, so that a crash would lose popped jobs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_journal: bool,
 }
 
 /// A running archiver, as it announces itself to every server with `PONTOON ARCHIVED BY`.

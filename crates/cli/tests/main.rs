@@ -41,6 +41,7 @@ mod peers;
 mod pins;
 mod previous_release;
 mod proxy;
+mod proxy_crashes;
 mod proxy_deployments;
 mod proxy_memory;
 mod proxy_restarts;

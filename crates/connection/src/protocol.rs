@@ -45,6 +45,9 @@ pub const POSITION_INTERVAL: Duration = Duration::from_millis(500);
 /// Padding for a large heartbeat and its reply, enough to fill a packet on any common network.
 pub(crate) const PADDING: &[u8] = &[b'.'; 10_000];
 
+/// The status in a heartbeat's reply that says that the shard can requeue non-blocking pops.
+pub const REQUEUES_NON_BLOCKING_POPS: &str = "requeues-non-blocking-pops";
+
 /// Width of the per-server counter in a direct client's `CLIENT ID`. The higher bits hold the
 /// server's id.
 pub const CLIENT_NUMBER_BITS: u32 = 40;
@@ -73,8 +76,9 @@ pub enum Control {
     Requeue(Grant, SessionId, Seq),
     /// `PROXY PING version name is-route padding`: a heartbeat, executed as a read to prove that
     /// the server is available. The reply holds `session-ttl` in milliseconds, `session-window`,
-    /// and the shard's last slot. If any database has local reads, it ends with a bit mask of those
-    /// databases. The first ping also enables [`Notice::Status`].
+    /// and the shard's last slot, and may contain [`REQUEUES_NON_BLOCKING_POPS`]. If any database
+    /// has local reads, it ends with a bit mask of those databases. The first ping also enables
+    /// [`Notice::Status`].
     Ping {
         /// The sender.
         proxy: Announcement,
@@ -83,6 +87,9 @@ pub enum Control {
     },
     /// `PROXY CREDENTIALS expiry is-unusable`: informs the doctor. The proxy ignores the reply.
     Credentials(CredentialStatus),
+    /// `PROXY NOJOURNAL`: tells the doctor that the proxy can't recover from a crash. The proxy
+    /// ignores the reply, which is an error in version 0.2.0.
+    NoJournal,
     /// A request for a protocol version that this server doesn't support.
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
@@ -186,6 +193,7 @@ impl Control {
                 is_unusable: is_unusable == "1",
             }),
             (b"STREAMS", [_]) => Control::Streams,
+            (b"NOJOURNAL", []) => Control::NoJournal,
             (b"STATE", []) => Control::State,
             (b"UNORDERED", []) => Control::Unordered,
             (b"ABORT", []) => Control::Abort,

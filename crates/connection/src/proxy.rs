@@ -18,7 +18,9 @@ use pontoon_resp::{
 use crate::{
     Action, Progress, Task,
     notify::{Delivery, Portion, Subscription, Topic},
-    protocol::{Changes, Envelope, Notice, PADDING, Position, ReportedState, VERSION},
+    protocol::{
+        Changes, Envelope, Notice, PADDING, Position, REQUEUES_NON_BLOCKING_POPS, ReportedState, VERSION,
+    },
     pubsub::encode_deliveries,
     tracking::Tracking,
     transaction::Transaction,
@@ -277,8 +279,11 @@ pub fn ping<S>(limits: &Limits, slots: SlotRange, is_padded: bool) -> Action<S> 
     let numbers =
         [limits.session_ttl_ms.cast_signed(), limits.session_window.into(), slots.last.number().into()];
     let padding = is_padded.then(|| Reply::Bytes(PADDING.into()));
+    let requeues = limits.level.rules().requeues_non_blocking_pops;
+    let requeues = requeues.then(|| Reply::Status(REQUEUES_NON_BLOCKING_POPS.into()));
     let local = (limits.local_databases != 0).then(|| Reply::Integer(limits.local_databases.into()));
-    let elements = numbers.into_iter().map(Reply::Integer).chain(padding).chain(local).collect();
+    let elements =
+        numbers.into_iter().map(Reply::Integer).chain(padding).chain(requeues).chain(local).collect();
     Action::Task(Task::after_reply(Command::barrier(), |_, _| vec![Reply::Array(elements)]))
 }
 

@@ -92,6 +92,14 @@ pub enum Mutant {
     StalledLeaderStays,
     /// A proxy judges a server by its heartbeats alone, although its requests hang.
     ProxyIgnoresRequests,
+    /// A proxy passes the reply to a non-blocking pop to a client that has timed out.
+    TimedOutPopDelivered,
+    /// A proxy's journal doesn't record that a pop's reply has been passed on.
+    JournalMissesDelivery,
+    /// A restarted proxy fences the pops of its predecessor instead of requeuing them.
+    JournalPopsIgnored,
+    /// A restarted proxy doesn't fence its predecessor's other writes.
+    JournalWritesIgnored,
     /// Any message from a member counts as proof of its health.
     HealthFromHeartbeats,
 

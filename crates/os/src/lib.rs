@@ -5,15 +5,17 @@
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
+mod mapped;
 #[cfg_attr(target_os = "linux", path = "linux.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "other.rs")]
 mod system;
 
 use std::time::Duration;
 
+pub use mapped::MappedFile;
 use nix::sys::time::TimeSpec;
 pub use system::{
-    ThreadClock, allocated_bytes, disk_written_bytes, evict_from_page_cache, limit_unacknowledged,
+    ThreadClock, allocated_bytes, boot_id, disk_written_bytes, evict_from_page_cache, limit_unacknowledged,
     limit_unsent, open_files, peak_resident_bytes, resident_bytes, return_large_blocks, thread_sleeps,
 };
 
@@ -46,6 +48,14 @@ pub fn host_name() -> Option<String> {
     let code = unsafe { libc::gethostname(name.as_mut_ptr().cast(), name.len()) };
     let name = std::ffi::CStr::from_bytes_until_nul(&name).ok()?;
     (code == 0).then(|| name.to_string_lossy().into_owned())
+}
+
+/// Returns the id of the user who owns the files that this process creates.
+pub fn effective_user_id() -> u32 {
+    #[expect(unsafe_code, reason = "the call has no arguments, and never fails")]
+    unsafe {
+        libc::geteuid()
+    }
 }
 
 /// Asks the CPU to load a value into its cache, without waiting for it or following its pointers.

@@ -36,6 +36,15 @@ impl ThreadClock {
     }
 }
 
+/// Returns bytes that differ between machines, and after every boot.
+///
+/// # Errors
+///
+/// Fails if `/proc/sys` isn't mounted.
+pub fn boot_id() -> io::Result<Vec<u8>> {
+    fs::read("/proc/sys/kernel/random/boot_id")
+}
+
 /// Returns this process's resident set size (RSS), in bytes.
 pub fn resident_bytes() -> Option<u64> {
     Some(figure("/proc/self/status", "VmRSS:")? * 1024)

@@ -20,6 +20,11 @@ impl ThreadClock {
     }
 }
 
+pub fn boot_id() -> io::Result<Vec<u8>> {
+    let output = std::process::Command::new("/usr/sbin/sysctl").args(["-n", "kern.boottime"]).output()?;
+    if output.status.success() { Ok(output.stdout) } else { Err(io::ErrorKind::Unsupported.into()) }
+}
+
 pub fn resident_bytes() -> Option<u64> {
     None
 }

@@ -34,6 +34,13 @@ pub(crate) enum Barrier {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp(pub(crate) Duration, pub(crate) Option<RelayId>);
 
+impl Stamp {
+    /// The stamp of all the fences of a crashed predecessor, which precedes every connection.
+    pub(crate) const INHERITED: Stamp = Stamp(Duration::ZERO, None);
+    /// Stands for the predecessor's fences until their shards are known.
+    pub(crate) const UNPLACED: Stamp = Stamp(Duration::from_nanos(1), None);
+}
+
 /// A shard's raised barriers and the relays waiting at them.
 ///
 /// Invariant: a relay waits only for barriers raised before its first request, which rules out both
@@ -70,6 +77,18 @@ impl Barriers {
         {
             self.stop_waiting(barrier, opened);
             self.woken.extend(opened.1);
+        }
+    }
+
+    pub(crate) fn raise_all(&mut self, stamp: Stamp) {
+        for barrier in Barrier::ALL {
+            self.raise(barrier, stamp);
+        }
+    }
+
+    pub(crate) fn lower_all(&mut self, stamp: Stamp) {
+        for barrier in Barrier::ALL {
+            self.lower(barrier, stamp);
         }
     }
 
@@ -121,9 +140,7 @@ impl Barriers {
 
     pub(crate) fn begin_fence(&mut self, session: SessionId, closed: Stamp) {
         self.fences.insert(session, closed);
-        for barrier in Barrier::ALL {
-            self.raise(barrier, closed);
-        }
+        self.raise_all(closed);
     }
 
     pub(crate) fn has_fences(&self) -> bool {
@@ -137,8 +154,8 @@ impl Barriers {
     /// Records that the shard executes no further write of this session.
     pub(crate) fn on_session_closed(&mut self, session: SessionId) {
         let Some(closed) = self.fences.remove(&session) else { return };
-        for barrier in Barrier::ALL {
-            self.lower(barrier, closed);
+        if closed != Stamp::INHERITED || !self.fences.values().any(|other| *other == closed) {
+            self.lower_all(closed);
         }
     }
 }

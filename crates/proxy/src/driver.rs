@@ -4,6 +4,7 @@ mod admin;
 mod client;
 mod credentials;
 mod handshake;
+mod journal_file;
 mod links;
 mod listener;
 mod memory;
@@ -15,6 +16,7 @@ use std::{
     collections::BTreeMap,
     io, net,
     os::unix::net::UnixStream,
+    path::PathBuf,
     pin::pin,
     rc::Rc,
     sync::Arc,
@@ -40,7 +42,7 @@ use tokio::{
 use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
-use self::{memory::Memory, transports::Transports};
+use self::{journal_file::JournalFile, memory::Memory, transports::Transports};
 use crate::{Admission, PipelineLimits, RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
@@ -79,6 +81,8 @@ pub struct Settings {
     pub remote_admission: Admission,
     /// How long the proxy keeps accepting clients after it's asked to stop, while `/readyz` fails.
     pub drain_delay: Duration,
+    /// The directory for the journal, or `None` for a proxy that nothing restarts after a crash.
+    pub runtime_dir: Option<PathBuf>,
 }
 
 impl Settings {
@@ -105,6 +109,7 @@ impl Settings {
             tls: None,
             remote_admission: Admission::IfLoginRequired,
             drain_delay: Duration::ZERO,
+            runtime_dir: None,
         }
     }
 }
@@ -195,6 +200,11 @@ impl Proxy {
         if settings.splits_commands {
             router.split_commands();
         }
+        let journal = settings.runtime_dir.as_ref().and_then(|directory| {
+            JournalFile::attach(directory, location, &mut router)
+                .map_err(|error| router.journal.fail(&error))
+                .ok()
+        });
         let proxy = Rc::new(Proxy {
             router: RefCell::new(router),
             memory: Memory::new(settings.memory_bytes),
@@ -220,7 +230,13 @@ impl Proxy {
                 proxy.is_stopping.set(true);
                 sleep(proxy.settings.drain_delay).await;
             };
-            Ok(proxy.clone().serve(register()?, stop).await)
+            let shutdown = proxy.clone().serve(register()?, stop).await;
+            if proxy.router.borrow().journal.is_empty()
+                && let Some(Err(error)) = journal.map(JournalFile::remove)
+            {
+                warn!(%error, "cannot delete the journal");
+            }
+            Ok(shutdown)
         })
     }
 

@@ -19,6 +19,8 @@
 //! - A stalled request is retried on another server and counts against the route. The router also
 //!   keeps looking for a closer server, and relays switch to it when their clients wouldn't notice.
 //! - A new connection waits for any writes that earlier connections abandoned.
+//! - The router records its sessions in a **journal**. After a crash, the next proxy uses that to
+//!   requeue undelivered pops, and to fence all other writes.
 //! - In a sharded cluster, the router does all of this per shard, and a relay has a link to each
 //!   shard it uses. The links work in parallel, and the relay puts their replies back in order.
 //! - Under load, short reads bypass their relays, and share the links of [`Pipelines`].
@@ -31,6 +33,7 @@
 
 mod barriers;
 mod driver;
+mod journal;
 mod local_reads;
 mod logins;
 mod pipelines;
@@ -41,6 +44,7 @@ mod sessions;
 mod timing;
 
 pub use driver::{Listener, Proxy, Settings, Shutdown, bind_port};
+pub use journal::JournalMemory;
 pub use pipelines::{ClientHandle, PipelineLimits, Pipelines, Sharing};
 pub use relay::{Admission, Buffers, Drain, LinkEnd, Links, Relay};
 pub use router::{Counts, Router, Woken};

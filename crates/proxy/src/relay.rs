@@ -156,6 +156,7 @@ impl Relay {
         }
         if self.client.lifecycle().ends_waits() {
             pops::end_wait(&mut self.lanes, &mut self.client, now);
+            pops::end_timed_out(&mut self.lanes, &mut self.client, env);
         }
 
         // 4. Barriers depend on the requests in the lanes, and must be in place before any is sent.
@@ -214,6 +215,9 @@ impl Relay {
     /// Reports EOF from the client. The requests already received are still executed, and later
     /// connections wait for the writes among them.
     pub fn on_input_ended(&mut self, now: Duration) {
+        if self.hangup.is_none() {
+            pops::detect_timeout(&self.lanes, &mut self.client, now);
+        }
         self.client.lifecycle_mut().on_input_ended();
         self.hangup.get_or_insert_with(|| Box::new(Hangup::new(&self.lanes, &self.client, now)));
     }
@@ -286,7 +290,7 @@ impl Relay {
     /// Whether the next reply may contain popped elements. If so, the driver must check for EOF
     /// from the client before passing on data from a server.
     pub fn awaits_pop(&self) -> bool {
-        self.lanes.active().has_requeueable_pop()
+        self.lanes.active().has_requeueable_pop(&self.client)
     }
 
     /// Whether the client has logged in, or doesn't need to.

@@ -6,6 +6,7 @@
 //! wait.
 
 mod client_ids;
+mod recovery;
 mod report;
 mod shard;
 
@@ -21,13 +22,17 @@ use pontoon_resp::cluster::{Pins, ShardId, Shards, Slot};
 use tracing::{info, warn};
 
 pub use self::report::Counts;
-use self::shard::Availability;
 pub(crate) use self::shard::{ReplyCount, Route, RouteId, Shard};
 pub(crate) use self::{
     client_ids::{ClientIds, LinkLocation},
     report::register_metric,
 };
+use self::{
+    recovery::Recovery,
+    shard::{Availability, Shared},
+};
 use crate::{
+    journal::Journal,
     logins::Logins,
     scripts::Scripts,
     sessions::RelayId,
@@ -45,6 +50,8 @@ pub struct Router {
     name: String,
     /// Proves to a server that a connection belongs to this proxy, and so may use its sessions.
     pub(crate) secret: String,
+    pub(crate) journal: Journal,
+    recovery: Recovery,
     /// Whether the proxy needs a password. If it doesn't, neither do its clients.
     pub(crate) has_password: bool,
     pub(crate) logins: Logins,
@@ -105,6 +112,8 @@ impl Router {
         Router {
             name: "proxy".to_string(),
             secret: format!("{secret:x}"),
+            journal: Journal::new(secret),
+            recovery: Recovery::Done,
             has_password: options.current_password().is_some(),
             logins: Logins::default(),
             lowest: Shard::new(options, request_timeout, seed),
@@ -145,10 +154,15 @@ impl Router {
     pub fn step(&mut self, now: Duration, input: Input) {
         let is_close = matches!(input, Input::Close);
         if is_close && self.requeues() > 0 {
-            self.counts.failed_requeues += self.requeues() as u64;
+            let advice = if self.journal.is_empty() {
+                self.counts.failed_requeues += self.requeues() as u64;
+                ""
+            } else {
+                ", unless a proxy starts again on this address"
+            };
             warn!(
                 pops = self.requeues(),
-                "stopping before blocking pops are settled: their elements may be lost"
+                "stopping before pops are requeued: their elements may be lost{advice}"
             );
             self.moved_requeues.clear();
         }
@@ -171,6 +185,7 @@ impl Router {
                 self.step_shard(id, now, if is_close { Input::Close } else { Input::Tick });
             }
         }
+        self.recover();
         if self.shards().all(Shard::is_closed) {
             let last = self.others.values_mut().next_back().unwrap_or(&mut self.lowest);
             last.pool.push_output(Output::Closed);
@@ -286,7 +301,8 @@ impl Router {
 
     fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
         let shard = self.others.get_mut(&id).unwrap_or(&mut self.lowest);
-        let map = shard.step(now, input, &self.name, &self.secret, &mut self.counts);
+        let Router { name, secret, journal, counts, .. } = self;
+        let map = shard.step(now, input, &mut Shared { name, secret, journal, counts });
         self.moved_requeues.append(&mut shard.moved_requeues);
         match map {
             Some(Ok(shards)) => self.on_map(&shards, now),

@@ -12,6 +12,9 @@ use pontoon_kv::{
     session::{is_within_share, spare_for},
 };
 
+/// A number above that of any write. A requeue with it only fences its session.
+pub(crate) const FENCE: Seq = Seq(1 << 62);
+
 /// Identifies a relay. Ids must be unique per router.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RelayId(pub u64);
@@ -23,6 +26,8 @@ pub(crate) struct PooledSession {
     pub(crate) session: SessionId,
     pub(crate) ack: Seq,
     pub(crate) next: Seq,
+    /// Whether the write before `next` is an undelivered pop, which the journal has marked.
+    pub(crate) ends_with_pop: bool,
 }
 
 /// The purpose for which a relay needs a session.
@@ -58,7 +63,7 @@ pub(crate) struct Sessions {
     /// Number of the open sessions with each [`Need::Pop`].
     pops: BTreeMap<Need, u64>,
     /// The sessions whose [`Call::Requeue`] has no result yet.
-    requeues: BTreeSet<SessionId>,
+    requeues: BTreeMap<SessionId, Seq>,
     /// The latest released session comes last, and is used first.
     idle: Vec<PooledSession>,
     /// Number of sessions at the start of `idle` that weren't used since the last sweep.
@@ -70,6 +75,8 @@ pub(crate) struct Sessions {
     next_ticket: u64,
     /// The relays that were granted a session since the router last took this list.
     pub(crate) woken: Vec<RelayId>,
+    /// The sessions that have ended without a fence, and that the journal may still have.
+    pub(crate) ended: Vec<SessionId>,
     /// Calls other than [`Call::Open`] that are due.
     calls: BTreeSet<Call>,
 }
@@ -118,13 +125,17 @@ impl Sessions {
 
     pub(crate) fn on_opened(&mut self, session: SessionId) {
         self.open.insert(session, Need::Write);
-        self.release(PooledSession { session, ack: Seq(1), next: Seq(1) });
+        self.release(PooledSession { session, ack: Seq(1), next: Seq(1), ends_with_pop: false });
     }
 
     /// Forgets a session that has expired, and the idle ones, which have probably expired with it.
     pub(crate) fn forget(&mut self, session: SessionId) {
         for id in self.idle.drain(..).map(|pooled| pooled.session) {
             self.open.remove(&id);
+            self.ended.push(id);
+        }
+        if self.open.contains_key(&session) {
+            self.ended.push(session);
         }
         self.remove(session);
         self.unused = 0;
@@ -155,7 +166,7 @@ impl Sessions {
     }
 
     pub(crate) fn requeue(&mut self, session: SessionId, seq: Seq) {
-        self.requeues.insert(session);
+        self.requeues.insert(session, seq);
         self.calls.insert(Call::Requeue(session, seq));
     }
 
@@ -165,11 +176,12 @@ impl Sessions {
     }
 
     pub(crate) fn is_requeuing(&self, session: SessionId) -> bool {
-        self.requeues.contains(&session)
+        self.requeues.contains_key(&session)
     }
 
+    /// Number of pops whose requeue has no result yet.
     pub(crate) fn requeues(&self) -> usize {
-        self.requeues.len()
+        self.requeues.values().filter(|seq| **seq != FENCE).count()
     }
 
     pub(crate) fn is_lent_for(&self, session: SessionId, need: Need) -> bool {
@@ -188,15 +200,19 @@ impl Sessions {
             self.idle.drain(..self.unused.saturating_sub(self.spares().max(1))).collect::<Vec<_>>()
         {
             self.close(session);
+            self.ended.push(session);
         }
         self.unused = self.idle.len();
         self.calls.extend(self.open.keys().copied().map(Call::KeepAlive));
     }
 
+    /// Closes all sessions, except for those with a requeue that the next proxy may still complete.
     pub(crate) fn close_all(&mut self) {
         let due = self.calls.iter().copied().filter(|call| matches!(call, Call::Close(_)));
-        let calls = due.chain(self.open.keys().copied().map(Call::Close)).collect();
-        *self = Sessions { calls, ..Sessions::default() };
+        let open = self.open.keys().copied().filter(|session| !self.is_requeuing(*session));
+        let calls = due.chain(open.map(Call::Close)).collect();
+        let ended = self.idle.iter().map(|pooled| pooled.session).chain(self.ended.drain(..)).collect();
+        *self = Sessions { calls, ended, ..Sessions::default() };
     }
 
     fn lend(&mut self, need: Need) -> Option<PooledSession> {

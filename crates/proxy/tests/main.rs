@@ -10,6 +10,7 @@ mod local_reads;
 mod login;
 mod pipelines;
 mod pops;
+mod recovery;
 mod relay;
 mod retries;
 mod router;

@@ -1,4 +1,4 @@
-//! Blocking pops whose connections end, and the sessions that blocked clients hold.
+//! Pops whose connections end, and the sessions that blocked clients hold.
 
 use pontoon_clerk::Reply;
 use pontoon_connection::protocol::Role;
@@ -28,6 +28,55 @@ fn the_pop_of_a_disconnected_client_is_requeued() {
         assert_eq!(script.requeues, ["a < REQUEUE 1 2"]);
         assert_eq!(requeue_counts(&script), (1, 0, 0));
     }
+}
+
+#[test]
+fn a_non_blocking_pop_is_requeued_after_a_timeout() {
+    for pop in ["LPOP foo", "RPOP foo 2", "LMPOP 1 foo LEFT", "ZPOPMIN foo", "ZMPOP 1 foo MAX", "SPOP foo"] {
+        let mut script = with_pop(pop);
+        script.pass(100);
+        assert_eq!(script.close(1), ["1 is closed"]);
+        assert_eq!(script.requeues, ["a < REQUEUE 1 2"]);
+    }
+}
+
+#[test]
+fn the_writes_before_a_timed_out_pop_are_executed() {
+    let mut script = with_pop("INCR n");
+    script.send(1, "LPOP foo");
+    script.pass(100);
+    assert_eq!(script.close(1), NOTHING);
+    assert_eq!(script.reply(1, ":1;+job"), ["1 < :1", "1 is closed"]);
+    assert_eq!(script.requeues, ["a < REQUEUE 1 3"]);
+}
+
+#[test]
+fn a_pop_stands_unless_its_client_timed_out_waiting_for_it() {
+    for (requests, waited_ms, replies) in [
+        ("LPOP foo", 20, "+job"),
+        ("CLIENT REPLY OFF;LPOP foo", 100, "+job"),
+        ("LPOP foo;INCR n", 100, "+job;:1"),
+    ] {
+        let mut script = Script::new();
+        script.connect(1);
+        script.send(1, requests);
+        script.pass(waited_ms);
+        assert_eq!(script.close(1), NOTHING, "{requests}");
+        assert_eq!(script.reply(1, replies).last().unwrap(), "1 is closed");
+        assert_eq!(script.requeues, NOTHING);
+    }
+}
+
+#[test]
+fn a_timed_out_pop_is_answered_if_the_servers_cannot_requeue_it() {
+    let mut script = Script::new();
+    script.requeues_non_blocking_pops = false;
+    script.pass(1_100);
+    script.connect(1);
+    script.send(1, "LPOP foo");
+    script.pass(100);
+    assert_eq!([script.close(1), script.reply(1, "+job")].concat(), ["1 < +job", "1 is closed"]);
+    assert_eq!(script.requeues, NOTHING);
 }
 
 #[test]

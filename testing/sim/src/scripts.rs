@@ -12,6 +12,7 @@ mod late_snapshot;
 mod local_reads;
 mod long_snapshot;
 mod membership;
+mod proxy_crashes;
 mod sessions;
 mod slow_writes;
 mod splits;
@@ -82,6 +83,8 @@ pub enum Script {
     PendingEntries,
     /// A single voter loses its first writes as the leader after a learner has received them
     PowerCuts,
+    /// A proxy that crashes and restarts loses and repeats no job, and no write of its lands late
+    ProxyCrashes,
     /// Every accepted document is found, with the score that the query has asked for
     Search,
     /// A split completes even if its new servers lag by more than the log's length
@@ -131,6 +134,11 @@ impl Script {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.log_bytes_max = Some(LOG_BYTES_MAX);
             }
+            Script::ProxyCrashes => {
+                setup.config.limits.cluster_mode = ClusterMode::Strict;
+                setup.config.limits.session_ttl_ms = 300_000;
+                setup.steady_proxy_links = true;
+            }
             // The lowest budget lowers the limit on deliveries.
             Script::PendingEntries => setup.config.limits.write_steps_max = 1 << 17,
             Script::HangingDisk => {
@@ -167,6 +175,7 @@ impl Script {
             Script::LongSnapshot => long_snapshot::run(world, leader),
             Script::PendingEntries => complete_results::pending_entries(world, leader),
             Script::PowerCuts => membership::power_cuts(world, leader),
+            Script::ProxyCrashes => proxy_crashes::run(world, seed),
             Script::Search => complete_results::search(world, leader),
             Script::ShortLogSplit => splits::short_log(world, leader),
             Script::SlowClock => clocks::slow_clock(world, leader),

@@ -43,6 +43,7 @@ fn some_seeds_pass_with_a_proxy() {
     );
     for reached in [
         "faults aimed at drains",
+        "crashes of the proxy",
         "requeued jobs",
         "jobs for impatient workers",
         "stalled readers",

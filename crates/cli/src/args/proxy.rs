@@ -65,6 +65,10 @@ pub struct ProxyArgs {
     /// this flag
     #[arg(long, env = "PONTOON_PROXY_REUSE_PORT")]
     pub reuse_port: bool,
+    /// Directory for the journal, with which a restarted proxy requeues the jobs that a crashed one
+    /// had popped. It should be in memory, and outlive the process [default: /dev/shm]
+    #[arg(long, value_name = "DIR", env = "PONTOON_PROXY_RUNTIME_DIR")]
+    pub runtime_dir: Option<PathBuf>,
     #[command(flatten)]
     pub client: ClientArgs,
     /// How long a request waits for an available server before it fails. Keep this below your

@@ -1,6 +1,6 @@
 //! `pontoon proxy`: opens the listeners and runs the proxy until the process is told to stop.
 
-use std::{io, net::TcpListener, sync::Arc};
+use std::{env, io, net::TcpListener, path::PathBuf, sync::Arc};
 
 use crossbeam_channel::{never, select};
 use pontoon_cli_support::terminal::{
@@ -32,6 +32,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         tls: acceptor(&args)?,
         remote_admission: remote_admission(&args),
         drain_delay: args.drain_time.0,
+        runtime_dir: Some(args.runtime_dir.clone().unwrap_or_else(default_runtime_dir)),
         request_timeout,
         splits_commands: args.split_commands,
         pipelines: match args.no_auto_pipelining {
@@ -87,6 +88,11 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
     info!("stopped");
     log.finish("");
     served.map_err(|error| Failure::new(format_args!("cannot start the proxy: {error}")))
+}
+
+/// Unlike `$XDG_RUNTIME_DIR`, this is the same however the proxy is started.
+fn default_runtime_dir() -> PathBuf {
+    if cfg!(target_os = "linux") { "/dev/shm".into() } else { env::temp_dir() }
 }
 
 fn acceptor(args: &ProxyArgs) -> Result<Option<Arc<Acceptor>>, Failure> {

@@ -37,6 +37,7 @@ impl Proxy {
                 .args(["proxy", "--stop-on-stdin-eof"])
                 .args(defaults.iter().filter(|[flag, _]| !is_given(flag)).flatten())
                 .args(extra)
+                .env("PONTOON_PROXY_RUNTIME_DIR", cluster.path("run"))
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped()),
         );

@@ -85,6 +85,8 @@ pub(super) struct Client {
     login: Login,
     redirect: Redirect,
     sharing: Eligibility,
+    /// The position of the client's last request, if that's a non-blocking pop that has timed out.
+    timed_out_pop: Option<u64>,
     /// See [`Relay::set_paused`](crate::Relay::set_paused).
     is_paused: bool,
 }
@@ -107,6 +109,7 @@ impl Client {
             login: Login::default(),
             redirect: Redirect::default(),
             sharing: Eligibility::default(),
+            timed_out_pop: None,
             is_paused: false,
         }
     }
@@ -278,6 +281,16 @@ impl Client {
         for part in parts.into_iter().rev() {
             self.inbox.push_first(part);
         }
+    }
+
+    /// Records that the client has closed after waiting in vain for the pop at this position.
+    pub(super) fn on_pop_timed_out(&mut self, position: u64) {
+        self.timed_out_pop = Some(position);
+    }
+
+    /// Whether the request is a pop that has timed out, and no other request is unanswered.
+    pub(super) fn has_timed_out_on(&self, request: &PendingRequest) -> bool {
+        self.timed_out_pop == Some(request.position) && self.reorder.next() == request.position
     }
 
     /// Records that a request has been assigned to the lane of its shard.

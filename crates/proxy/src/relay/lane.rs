@@ -497,7 +497,7 @@ impl Lane {
 
     /// Ends the first request. A command that a server answers itself may have several replies.
     fn finish(&mut self, replies: &[Bytes], client: &mut Client, env: &mut Env) {
-        let mut request = self.outbox.pop();
+        let mut request = self.outbox.pop(env.router);
         if self.failover.is_active() {
             let shard = env.router.shard_mut(self.shard());
             self.failover.on_request_ended(request.kind, &mut self.link, shard, env.now);
@@ -565,7 +565,7 @@ impl Lane {
         }
         let first = self.outbox.first_mut().expect("a refusal has a request");
         if let Scope::Every(policy) = first.scope {
-            return client.on_visit_moved(self.outbox.pop(), policy, slot, env);
+            return client.on_visit_moved(self.outbox.pop(env.router), policy, slot, env);
         }
         first.slot = Some(slot);
         self.hand_back(client);
@@ -772,34 +772,34 @@ impl Lane {
     }
 }
 
-// Blocking commands.
+// Blocking commands and pops.
 impl Lane {
     /// Whether the request would block in this lane. Inside a transaction, no command does.
     pub(super) fn waits_for_data(&self, request: &PendingRequest) -> bool {
         request.kind.blocks() && !self.transaction().is_open()
     }
 
-    /// Whether the first request is a pop whose elements the router could put back.
+    /// Whether the first request is a pop whose elements go back unless the client can take them: a
+    /// blocking pop, or one for which the client has timed out.
     #[inline]
-    pub(super) fn has_requeueable_pop(&self) -> bool {
-        matches!(
-            self.queue().first(),
-            Some(PendingRequest { kind: Kind::Pop { is_requeueable: true }, seq: Some(_), .. })
-        ) && !self.transaction().is_open()
+    pub(super) fn has_requeueable_pop(&self, client: &Client) -> bool {
+        self.outbox.has_requeueable_pop()
+            && self.queue().first().is_some_and(|first| first.kind.blocks() || client.has_timed_out_on(first))
+            && !self.transaction().is_open()
     }
 
     /// Whether to leave the link's frames unread, because the client couldn't take a pop's reply
     /// now. Once that reply is in the client's buffer, the elements can't be requeued.
     #[inline]
     pub(super) fn withholds_pop(&self, client: &Client) -> bool {
-        self.has_requeueable_pop()
+        self.has_requeueable_pop(client)
             && self.queue().sent() > 0
             && (!client.buffers().to_client.is_empty() || client.lifecycle().has_left())
     }
 
     /// Drops all requests if the first is a pop that the router can requeue.
     pub(super) fn abandon_pop(&mut self, client: &mut Client, now: Duration) {
-        if self.has_requeueable_pop() {
+        if self.has_requeueable_pop(client) {
             self.drop_link(client, now);
             self.outbox.abandon_pop();
             client.inbox_mut().truncate(0);

@@ -1,14 +1,62 @@
-//! Ends a blocking command when its connection closes, without losing data that it may have taken.
+//! Ends a blocking command or a pop when its connection closes, without losing the data it took.
 //!
 //! - If the client is still connected, as during a drain, the lane **settles** the command by
 //!   cancelling it on a new link and forwarding the recorded reply, if any.
 //! - If the client has disconnected, the router **requeues** the elements taken by a plain pop. The
 //!   client then receives no part of the reply, even if it only half-closed. Moves and stream reads
 //!   can't lose data, so they are settled instead.
+//! - A non-blocking pop is requeued only if its client has timed out, because some clients pop an
+//!   element just to discard it.
 
 use std::time::Duration;
 
-use super::{client::Client, lane::Lane, lanes::Lanes, request::PendingRequest};
+use pontoon_kv::mutants::{Mutant, planted};
+
+use super::{
+    client::Client,
+    env::Env,
+    lane::Lane,
+    lanes::Lanes,
+    request::{Kind, PendingRequest},
+};
+
+/// A client that closes at least this long after a non-blocking pop has timed out. This is below
+/// any library's default timeout, and above the delay of a busy client that never meant to wait.
+const POP_TIMEOUT_MIN: Duration = Duration::from_millis(50);
+
+/// Checks whether a client that has just closed was waiting for a pop, as its last request.
+#[cold]
+pub(super) fn detect_timeout(lanes: &Lanes, client: &mut Client, now: Duration) {
+    let has_timed_out = |request: &&PendingRequest| {
+        request.kind == Kind::NonBlockingPop
+            && request.position + 1 == client.intake().count()
+            && request.received_at + POP_TIMEOUT_MIN <= now
+    };
+    let position = lanes.requests(client).find(has_timed_out).map(|pop| pop.position);
+    if let Some(position) = position
+        && client.buffers().from_client.is_empty()
+        && !planted(Mutant::TimedOutPopDelivered)
+    {
+        client.on_pop_timed_out(position);
+    }
+}
+
+/// Drops a non-blocking pop that has timed out, once the requests before it are answered.
+#[cold]
+pub(super) fn end_timed_out(lanes: &mut Lanes, client: &mut Client, env: &Env) {
+    for lane in lanes.iter_mut() {
+        let Some(pop) = lane.queue().first().filter(|first| client.has_timed_out_on(first)) else { continue };
+        if pop.seq.is_some() {
+            lane.abandon_pop(client, env.now);
+        } else if lane.queue().sent() == 0
+            && pop.is_requeueable(env.router.shard(lane.shard()))
+            && !lane.transaction().is_open()
+        {
+            // Executing and requeuing the pop would have the same result.
+            lane.truncate(0);
+        }
+    }
+}
 
 /// Drops a blocking command and the requests behind it, once that loses no data.
 #[cold]

@@ -14,7 +14,7 @@ use super::{
     merge,
     words::{credentials, is_word},
 };
-use crate::logins::LoginDigest;
+use crate::{logins::LoginDigest, router::Shard};
 
 /// A request whose reply the client doesn't have yet. This is a plain record, which moves between
 /// the inbox and the lanes.
@@ -62,6 +62,8 @@ pub(super) enum Kind {
     /// Like `QuickRead`, but its work depends on the data, so a deferral is more likely.
     TrialRead,
     Write,
+    /// A write such as `LPOP`, whose elements can be requeued.
+    NonBlockingPop,
     /// A write that may wait for data, such as `BLPOP` or `BLMOVE`.
     Pop {
         is_requeueable: bool,
@@ -116,7 +118,11 @@ impl Kind {
             return (Kind::of_command(&command), command.spec().request_policy());
         }
         // Most writes can be classified without building a `Command`, which copies the arguments.
-        spec.check_arity(words.len() - 1).map_or(UNKNOWN, |()| (Kind::Write, spec.request_policy()))
+        match spec.check_arity(words.len() - 1) {
+            Ok(()) if spec.is_non_blocking_pop(&words[1..]) => (Kind::NonBlockingPop, spec.request_policy()),
+            Ok(()) => (Kind::Write, spec.request_policy()),
+            Err(_) => UNKNOWN,
+        }
     }
 
     fn of_command(command: &Command) -> Kind {
@@ -138,7 +144,10 @@ impl Kind {
 
     /// Whether the request needs a number, because it may change data.
     pub(super) fn writes(self) -> bool {
-        matches!(self, Kind::Write | Kind::Pop { .. } | Kind::Exec { .. } | Kind::Unknown)
+        matches!(
+            self,
+            Kind::Write | Kind::NonBlockingPop | Kind::Pop { .. } | Kind::Exec { .. } | Kind::Unknown
+        )
     }
 
     /// Whether the request may wait for data.
@@ -212,10 +221,22 @@ impl PendingRequest {
 
     /// Whether this is a non-blocking, single-shard data command that hasn't been numbered yet.
     pub(super) fn is_ordinary(&self) -> bool {
-        matches!(self.kind, Kind::Read | Kind::QuickRead | Kind::TrialRead | Kind::Write)
-            && !self.scope.fans_out()
+        matches!(
+            self.kind,
+            Kind::Read | Kind::QuickRead | Kind::TrialRead | Kind::Write | Kind::NonBlockingPop
+        ) && !self.scope.fans_out()
             && self.seq.is_none()
             && self.transaction.is_none()
+    }
+
+    /// Whether this is a pop that this shard should undo if the client never gets the reply.
+    #[inline]
+    pub(super) fn is_requeueable(&self, shard: &Shard) -> bool {
+        match self.kind {
+            Kind::Pop { is_requeueable } => is_requeueable,
+            Kind::NonBlockingPop => self.wants_reply && shard.requeues_non_blocking_pops,
+            _ => false,
+        }
     }
 
     /// Whether the request begins or ends subscriptions.
@@ -293,7 +314,7 @@ impl PendingRequest {
             Kind::Read | Kind::BlockingRead | Kind::ServerLocal | Kind::Unknown => true,
             Kind::QuickRead | Kind::TrialRead => self.seq.is_none(),
             Kind::Exec { has_write } => !has_write,
-            Kind::Write | Kind::Pop { .. } | Kind::Multi | Kind::Proxy => false,
+            Kind::Write | Kind::NonBlockingPop | Kind::Pop { .. } | Kind::Multi | Kind::Proxy => false,
         }
     }
 }

@@ -37,7 +37,7 @@ impl Eligibility {
             Kind::QuickRead if request.wants_reply && reply.len() < SHARED_BYTES_MAX && !is_error(reply) => {
                 Some(now)
             }
-            Kind::Write | Kind::TrialRead => self.verified_at,
+            Kind::Write | Kind::NonBlockingPop | Kind::TrialRead => self.verified_at,
             _ => None,
         };
     }

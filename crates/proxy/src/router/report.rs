@@ -32,7 +32,7 @@ pub struct Counts {
     pub refused_clients: u64,
     /// Abandoned pipelines whose remaining writes were refused, because later connections waited.
     pub cut_pipelines: u64,
-    /// Popped elements that were requeued because their client had disconnected.
+    /// Popped elements that were requeued because no client received them.
     pub requeued_elements: u64,
     /// Abandoned pops whose elements may be lost.
     pub failed_requeues: u64,
@@ -98,7 +98,8 @@ impl Router {
             true => shard.session_problem(),
             false => self.problem_of(shard, now),
         });
-        self.failover_warning(now).into_iter().chain(problems).collect()
+        let journal = self.journal.problem().map(String::from);
+        self.failover_warning(now).into_iter().chain(problems).chain(journal).collect()
     }
 
     /// Renders the metrics in the Prometheus text format. The driver supplies the number of
@@ -179,7 +180,7 @@ impl Router {
             ),
             (
                 "requeued_elements_total",
-                "Popped elements requeued after their client disconnected",
+                "Popped elements requeued because no client received them",
                 counts.requeued_elements,
             ),
             ("failed_requeues_total", "Abandoned pops whose elements may be lost", counts.failed_requeues),

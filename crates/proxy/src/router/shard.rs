@@ -23,7 +23,8 @@ use pontoon_clerk::{
     machine::{ConnectionId, Disposition, Event, Input, Pool, WireRequest},
 };
 use pontoon_connection::protocol::{
-    Announcement, ApplyState, CredentialStatus, Notice, PROXY, Role, UnknownNotice,
+    Announcement, ApplyState, CredentialStatus, Notice, PROXY, REQUEUES_NON_BLOCKING_POPS, Role,
+    UnknownNotice,
 };
 use pontoon_kv::{Seq, SessionId};
 use pontoon_resp::cluster::{ShardId, Shards, Slot, SlotRange};
@@ -35,8 +36,9 @@ use self::{choice::Choice, ejection::Ejections, probe::Probe};
 use super::Counts;
 use crate::{
     barriers::Barriers,
+    journal::Journal,
     local_reads::LocalReads,
-    sessions::{Call, Sessions},
+    sessions::{Call, FENCE, Sessions},
     timing::{
         HEARTBEAT_INTERVAL, LONG_WRITE_TTL, SHARD_STALLED_AFTER, SILENCE_MAX, STANDBY_INTERVAL, SUSPECT_AFTER,
     },
@@ -75,6 +77,8 @@ pub(crate) struct Shard {
     pub(super) moved_requeues: Vec<(Slot, SessionId, Seq)>,
     /// The shard's `session-window`: the maximum number of a relay's unanswered writes.
     pub(crate) window: u64,
+    /// False once a heartbeat has shown that the feature level can't undo a pop such as `LPOP`.
+    pub(crate) requeues_non_blocking_pops: bool,
     /// The error from an otherwise available server that refused the latest session request.
     session_refusal: Option<String>,
     /// The end of the backoff after a failed session request.
@@ -91,10 +95,19 @@ pub(crate) struct Shard {
     is_closing: bool,
 }
 
+/// The parts of the router that a shard borrows for one step.
+pub(super) struct Shared<'a> {
+    pub(super) name: &'a str,
+    pub(super) secret: &'a str,
+    pub(super) journal: &'a mut Journal,
+    pub(super) counts: &'a mut Counts,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Heartbeat,
-    Credentials,
+    /// A report for the doctor, whose reply is ignored.
+    Report,
     Session(Call),
 }
 
@@ -126,6 +139,7 @@ impl Shard {
             local_reads: LocalReads::default(),
             moved_requeues: Vec::new(),
             window: 1,
+            requeues_non_blocking_pops: true,
             session_refusal: None,
             calls_at: Duration::ZERO,
             swept_at: Duration::ZERO,
@@ -144,9 +158,7 @@ impl Shard {
         &mut self,
         now: Duration,
         input: Input,
-        proxy_name: &str,
-        secret: &str,
-        counts: &mut Counts,
+        shared: &mut Shared,
     ) -> Option<Result<Shards, String>> {
         if matches!(input, Input::Close) {
             self.is_closing = true;
@@ -157,26 +169,37 @@ impl Shard {
         while let Some(event) = self.pool.next_event() {
             match event {
                 Event::Shards(shards) => map = Some(shards),
-                event => self.on_event(event, now, counts),
+                event => self.on_event(event, now, shared),
             }
         }
         self.probes.retain(|connection, _| self.pool.is_ready(*connection));
         if !self.is_closing {
             self.pool.maintain();
-            self.review_routes(now, counts);
-            self.review_choice(now, counts);
-            self.send_heartbeats(proxy_name, now);
+            self.review_routes(now, shared.counts);
+            self.review_choice(now, shared.counts);
+            self.send_heartbeats(shared.name, now);
+            if shared.journal.problem().is_some() {
+                self.report_missing_journal();
+            }
         }
         if self.swept_at + self.sweep_period <= now {
             self.swept_at = now;
             self.sessions.sweep();
         }
-        self.send_calls(secret, now);
+        for session in self.sessions.ended.drain(..) {
+            shared.journal.remove(session);
+        }
+        self.send_calls(shared.secret, now);
         let served_at = *self.served_at.get_or_insert(now);
         self.barriers.set_stalled(self.is_stalled(now), now);
         self.wakes_all |=
             self.availability.update(served_at, self.request_timeout, now) && self.name().is_some();
         map
+    }
+
+    /// Whether a connected server has answered a heartbeat, which reports the shard's slots.
+    pub(super) fn has_served(&self) -> bool {
+        self.probes.values().any(|probe| probe.served.is_some())
     }
 
     /// Whether requests that any shard can answer avoid this one.
@@ -238,7 +261,16 @@ impl Shard {
                 probe.credentials = status;
                 let is_unusable = if status.is_unusable { "1" } else { "0" };
                 let request = control(&["CREDENTIALS", &status.expiry_s.to_string(), is_unusable]);
-                self.pool.send(*connection, Purpose::Credentials, request);
+                self.pool.send(*connection, Purpose::Report, request);
+            }
+        }
+    }
+
+    fn report_missing_journal(&mut self) {
+        for (connection, probe) in &mut self.probes {
+            if !probe.has_reported_journal && self.pool.is_ready(*connection) {
+                probe.has_reported_journal = true;
+                self.pool.send(*connection, Purpose::Report, control(&["NOJOURNAL"]));
             }
         }
     }
@@ -295,7 +327,7 @@ impl Shard {
         }
     }
 
-    fn on_event(&mut self, event: Event<Purpose>, now: Duration, counts: &mut Counts) {
+    fn on_event(&mut self, event: Event<Purpose>, now: Duration, shared: &mut Shared) {
         match event {
             Event::Reply { connection, request: Purpose::Heartbeat, value, .. } => {
                 self.on_heartbeat(connection, value, now);
@@ -304,9 +336,9 @@ impl Shard {
                 let probe = self.probes.entry(connection).or_default();
                 probe.calls -= 1;
                 probe.opening -= usize::from(call == Call::Open);
-                self.on_call_reply(call, value, now, counts);
+                self.on_call_reply(call, value, now, shared);
             }
-            Event::Reply { request: Purpose::Credentials, .. } => {}
+            Event::Reply { request: Purpose::Report, .. } => {}
             Event::Push(connection, elements) => {
                 let probe = self.probes.entry(connection).or_default();
                 match elements.get(1).and_then(Notice::of_array) {
@@ -351,6 +383,8 @@ impl Shard {
             self.shrink(last);
             self.sweep_period = SWEEP_PERIOD_MAX.min(Duration::from_millis(ttl_ms.cast_unsigned()) / 3);
             self.window = window.cast_unsigned();
+            self.requeues_non_blocking_pops =
+                limits[3..].contains(&Reply::Status(REQUEUES_NON_BLOCKING_POPS.into()));
             self.local_reads.set_databases(match limits[3..] {
                 [.., Reply::Integer(databases)] => databases as u16,
                 _ => 0,
@@ -367,7 +401,8 @@ impl Shard {
         }
     }
 
-    fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration, counts: &mut Counts) {
+    fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration, shared: &mut Shared) {
+        let Shared { journal, counts, .. } = shared;
         if let Call::Requeue(session, _) | Call::Close(session) = call
             && self.barriers.is_fencing(session)
         {
@@ -379,7 +414,11 @@ impl Shard {
                 if let Some(id) = pontoon_resp::parse_integer(&id) =>
             {
                 self.session_refusal = None;
-                self.sessions.on_opened(SessionId(id.cast_unsigned()));
+                let session = SessionId(id.cast_unsigned());
+                if !self.is_closing {
+                    journal.insert(session, self.slots.first);
+                }
+                self.sessions.on_opened(session);
             }
             (Call::KeepAlive(session), Disposition::SessionExpired(_)) => self.sessions.forget(session),
             (Call::KeepAlive(_), Disposition::Result(_)) => {}
@@ -390,8 +429,14 @@ impl Shard {
                 disposition @ (Disposition::Result(_)
                 | Disposition::Moved(_)
                 | Disposition::SessionExpired(_)
-                | Disposition::Stale(_)),
+                | Disposition::Stale(_)
+                | Disposition::Refused(_)
+                | Disposition::Rejected(_)),
             ) => {
+                match &disposition {
+                    Disposition::Moved(moved) => journal.relocate(session, moved.slot),
+                    _ => journal.remove(session),
+                }
                 match disposition {
                     Disposition::Result(Reply::Integer(elements)) => {
                         counts.requeued_elements += elements.cast_unsigned()
@@ -400,23 +445,29 @@ impl Shard {
                         self.shrink(moved.slot.previous().unwrap_or(Slot::LAST));
                         self.moved_requeues.push((moved.slot, session, seq));
                     }
+                    _ if seq == FENCE => {}
                     failure => {
                         counts.failed_requeues += 1;
                         let error = match &failure {
                             Disposition::Result(Reply::Array(errors))
                                 if let [Reply::Error(error)] = &errors[..] =>
                             {
-                                error
+                                error.as_ref()
                             }
+                            Disposition::Refused(error) | Disposition::Rejected(error) => error.as_str(),
                             _ => "its session has ended",
                         };
-                        warn!(error, "cannot requeue a disconnected client's pop: its elements may be lost");
+                        warn!(error, "cannot requeue an undelivered pop: its elements may be lost");
                     }
                 }
                 self.barriers.on_session_closed(session);
                 self.sessions.on_requeued(session);
             }
             (Call::Close(session), Disposition::Result(_) | Disposition::SessionExpired(_)) => {
+                // After a redirected requeue, the entry belongs to another shard.
+                if self.barriers.is_fencing(session) {
+                    journal.remove(session);
+                }
                 self.barriers.on_session_closed(session);
             }
             (

@@ -18,7 +18,8 @@ use pontoon_clerk::{
     machine::{ConnectionId, Input, Output, WireRequest},
 };
 use pontoon_connection::protocol::{
-    Announcement, ApplyState, Condition, Control, Notice, ReportedState, Role, Status,
+    Announcement, ApplyState, Condition, Control, Notice, REQUEUES_NON_BLOCKING_POPS, ReportedState, Role,
+    Status,
 };
 use pontoon_proxy::{Admission, LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{
@@ -91,6 +92,8 @@ pub struct Script {
     pub has_split: bool,
     /// The bit mask of the databases that have local reads.
     pub local_databases: Option<i64>,
+    /// Whether the servers' feature level can requeue non-blocking pops.
+    pub requeues_non_blocking_pops: bool,
     /// The error with which the servers refuse to send their map.
     pub map_error: Option<&'static str>,
     /// The relay of each client, and the ids of its links so far.
@@ -138,6 +141,7 @@ impl Script {
             session_error: None,
             has_split: false,
             local_databases: None,
+            requeues_non_blocking_pops: true,
             map_error: None,
             relays: BTreeMap::new(),
             stalled: BTreeSet::new(),
@@ -410,8 +414,12 @@ impl Script {
                     self.requeue_replies.pop_front().unwrap_or(Reply::Integer(1))
                 }
                 WireRequest::Plain(_) => {
-                    let numbers = [300_000, 256, slots.last.number().into()].into_iter();
-                    Reply::Array(numbers.chain(self.local_databases).map(Reply::Integer).collect())
+                    let mut reply = Vec::from([300_000, 256, slots.last.number().into()].map(Reply::Integer));
+                    if self.requeues_non_blocking_pops {
+                        reply.push(Reply::Status(REQUEUES_NON_BLOCKING_POPS.into()));
+                    }
+                    reply.extend(self.local_databases.map(Reply::Integer));
+                    Reply::Array(reply)
                 }
                 request => {
                     self.renewals += u64::from(matches!(request, WireRequest::KeepAlive { .. }));

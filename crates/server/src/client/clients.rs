@@ -74,6 +74,8 @@ pub(crate) struct Labels {
     pub(crate) proxy: Option<Announcement>,
     /// `PROXY CREDENTIALS`
     pub(crate) proxy_credentials: CredentialStatus,
+    /// `PROXY NOJOURNAL`
+    pub(crate) proxy_lacks_journal: bool,
 }
 
 /// State of a connection after its latest requests, for `CLIENT LIST`.
@@ -175,6 +177,7 @@ impl Clients {
                 let proxy = proxies.entry(name.clone()).or_insert(Proxy { name, ..Proxy::default() });
                 proxy.is_route |= is_route;
                 proxy.has_unusable_credentials |= is_unusable;
+                proxy.lacks_journal |= client.labels().proxy_lacks_journal;
                 if expiry_s > 0 {
                     proxy.certificate_expiry_s = Some(expiry_s);
                 }

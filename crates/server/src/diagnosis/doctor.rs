@@ -179,6 +179,15 @@ fn of_cluster(case: &Case, latest: &Frame) -> Vec<Problem> {
         );
         add(Cause::OldCluster, sentence, "status");
     }
+    if let Some(proxy) = latest.samples().flat_map(|sample| &sample.proxies).find(|proxy| proxy.lacks_journal)
+    {
+        let sentence = format!(
+            "The proxy {} can't write its journal, so a crash would lose popped jobs. See its log, and \
+             restart it with a writable --runtime-dir.",
+            proxy.name
+        );
+        add(Cause::NoProxyJournal, sentence, "status");
+    }
     let uptime_s = latest.samples().map(|sample| sample.uptime_s).max().unwrap_or(0);
     if backup_age_s.unwrap_or(uptime_s) > BACKUP_AGE_S_MAX {
         let sentence = match backup_age_s {

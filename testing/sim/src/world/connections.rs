@@ -204,7 +204,7 @@ impl State {
             Control::Requeue(grant, session, seq) => {
                 return requeue(Credentials { grant: Some(grant), ..Credentials::DEFAULT }, session, seq);
             }
-            Control::Credentials(_) => unreachable!("a simulated proxy has no files"),
+            Control::Credentials(_) | Control::NoJournal => unreachable!("a simulated proxy has no files"),
             Control::Streams => unreachable!("a simulated transport needs no handshake"),
             Control::OtherVersion(_) => unreachable!("there's one version"),
             Control::Unordered => self.proxy.as_mut().expect("the proxy has begun").is_unordered = true,
@@ -214,8 +214,8 @@ impl State {
                 drop(self.transaction.watch_since(database, &key, revision))
             }
             Control::Ping { is_padded, .. } => {
-                let local_databases = self.topology.members.limits.local_databases;
-                return ping(&Limits { local_databases, ..*limits }, slots, is_padded);
+                let Limits { local_databases, level, .. } = self.topology.members.limits;
+                return ping(&Limits { local_databases, level, ..*limits }, slots, is_padded);
             }
             Control::Renew(position, names) => {
                 return pubsub::renew(position, names, |own, _, _| Ok(&mut own.subscription));

@@ -22,6 +22,7 @@ mod zones;
 
 use std::{
     collections::{BTreeMap, VecDeque},
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -55,6 +56,9 @@ use super::{
 };
 use crate::{cluster::Server, time::MS, trace::trace};
 
+/// Room for thousands of sessions.
+const JOURNAL_WORDS: usize = 16 << 10;
+
 #[derive(Debug)]
 pub(super) struct Proxy {
     settings: Settings,
@@ -63,6 +67,8 @@ pub(super) struct Proxy {
     /// See [`random_runs`].
     is_calm: bool,
     router: Router,
+    /// The memory that survives a restart or a crash.
+    journal: Arc<[AtomicU64]>,
     /// The time of the router's next scheduled tick.
     ticks_at: u64,
     pipelines: Pipelines,
@@ -147,7 +153,8 @@ impl World {
     pub fn add_proxy_with(&mut self, settings: Settings) {
         let Settings { clerk, request_timeout, .. } = &settings;
         trace!(self, "the proxy gets the servers {:?}, and the timeout {request_timeout:?}", clerk.servers);
-        let router = self.new_router(&settings);
+        let journal = (0..JOURNAL_WORDS).map(|_| AtomicU64::new(0)).collect();
+        let router = self.new_router(&settings, &journal);
         self.proxy = Some(Proxy {
             pipelines: Pipelines::new(settings.pipelines),
             pipelines_at: 0,
@@ -155,6 +162,7 @@ impl World {
             needs_login: false,
             is_calm: false,
             router,
+            journal,
             ticks_at: 0,
             relays: BTreeMap::new(),
             sockets: BTreeMap::new(),
@@ -173,9 +181,10 @@ impl World {
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
     }
 
-    fn new_router(&mut self, settings: &Settings) -> Router {
+    fn new_router(&mut self, settings: &Settings, journal: &Arc<[AtomicU64]>) -> Router {
         let mut router =
             Router::new(settings.clerk.clone(), settings.request_timeout, self.rng.next(), self.now.into());
+        router.keep_journal(Box::new(journal.clone()), b"the only boot");
         if settings.splits_commands {
             router.split_commands();
         }

@@ -77,8 +77,9 @@ impl Outbox {
 
     /// Removes the first request, and acknowledges its sequence number.
     #[inline]
-    pub(super) fn pop(&mut self) -> PendingRequest {
+    pub(super) fn pop(&mut self, router: &mut Router) -> PendingRequest {
         let request = self.queue.pop();
+        self.session.on_delivery(request.seq, &mut router.journal);
         self.session.acknowledge(request.seq);
         request
     }
@@ -156,7 +157,7 @@ impl Outbox {
                 || !client.login().is_done() && request.seq.is_none() && link.is_anonymous();
             if dispatch == Dispatch::Numbered && !will_be_refused() {
                 let need = if request.kind.blocks() { Need::Pop(context.user()) } else { Need::Write };
-                envelope.write = self.session.number(request.seq, client.id(), need, self.shard, env.router);
+                envelope.write = self.session.number(request, client.id(), need, self.shard, env.router);
                 if envelope.write.is_none() {
                     return true;
                 }
@@ -290,6 +291,12 @@ impl Outbox {
             }
             request.seq = None;
         }
+    }
+
+    /// Whether the first request is a numbered pop that a requeue would undo.
+    #[inline]
+    pub(super) fn has_requeueable_pop(&self) -> bool {
+        self.queue.first().is_some_and(|first| self.session.is_last_pop(first.seq))
     }
 
     /// Drops all requests, the first of which is a pop that the router will requeue.

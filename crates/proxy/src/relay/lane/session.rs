@@ -2,12 +2,17 @@
 
 use std::mem;
 
-use pontoon_kv::{Seq, SessionId};
+use pontoon_kv::{
+    Seq, SessionId,
+    mutants::{Mutant, planted},
+};
 use pontoon_resp::cluster::ShardId;
 
 use crate::{
     Router,
     barriers::Stamp,
+    journal::Journal,
+    relay::request::PendingRequest,
     router::Shard,
     sessions::{Need, PooledSession, RelayId, Ticket},
 };
@@ -37,16 +42,17 @@ impl Session {
         self.has_writes_in_flight() || matches!(self, Session::Kept(_) | Session::Abandoned(_))
     }
 
-    /// Returns the session id, sequence number and acknowledgement for a write, reusing `known` on
-    /// a retry. Returns `None` if the write must wait for a session or for room in the window.
+    /// Returns the session id, sequence number and acknowledgement for a write, which keeps its
+    /// number on a retry. Returns `None` if it must wait for a session or for room in the window.
     pub(super) fn number(
         &mut self,
-        known: Option<Seq>,
+        request: &PendingRequest,
         relay: RelayId,
         need: Need,
         shard: ShardId,
         router: &mut Router,
     ) -> Option<(SessionId, Seq, Seq)> {
+        let known = request.seq;
         assert!(known.is_none() || self.pooled().is_some(), "a write's number has outlived its session");
         if let Need::Pop(_) = need
             && let Session::InUse(pooled) = self
@@ -70,14 +76,40 @@ impl Session {
             }
             Session::InUse(_) | Session::Kept(_) | Session::Abandoned(_) => {}
         }
-        let PooledSession { session, ack, next } = self.pooled()?;
+        let PooledSession { session, ack, next, ends_with_pop } = self.pooled()?;
         let seq = known.unwrap_or(*next);
         assert!(seq >= *ack, "the session may have forgotten the reply to an unanswered write");
         if seq.0 >= ack.0 + window {
             return None;
         }
-        next.0 = next.0.max(seq.0 + 1);
+        if seq >= *next {
+            *next = Seq(seq.0 + 1);
+            // A requeue can undo only the session's last write.
+            let is_pop = request.is_requeueable(router.shard(shard));
+            if mem::replace(ends_with_pop, is_pop) || is_pop {
+                router.journal.set_requeue(*session, is_pop.then_some(*next));
+            }
+        }
         Some((*session, seq, *ack))
+    }
+
+    /// Whether the request with this number is a pop that a requeue would undo.
+    #[inline]
+    pub(super) fn is_last_pop(&self, seq: Option<Seq>) -> bool {
+        matches!(self, Session::InUse(pooled) | Session::Kept(pooled)
+            if pooled.ends_with_pop && seq.is_some_and(|seq| seq.0 + 1 == pooled.next.0))
+    }
+
+    /// Records that the reply to the request with this number is about to be passed on.
+    #[inline]
+    pub(super) fn on_delivery(&mut self, seq: Option<Seq>, journal: &mut Journal) {
+        if self.is_last_pop(seq)
+            && !planted(Mutant::JournalMissesDelivery)
+            && let Some(pooled) = self.pooled()
+        {
+            pooled.ends_with_pop = false;
+            journal.set_requeue(pooled.session, None);
+        }
     }
 
     /// Records that the requests up to this number have ended.

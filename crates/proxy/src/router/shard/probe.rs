@@ -36,6 +36,8 @@ pub(super) struct Probe {
     pub(super) served: Option<Served>,
     /// The status that the proxy last reported on this connection.
     pub(super) credentials: CredentialStatus,
+    /// Whether the proxy has reported on this connection that it lacks a journal.
+    pub(super) has_reported_journal: bool,
     /// The error of the latest heartbeat.
     pub(super) error: Option<String>,
     /// Number of unanswered calls about sessions.

@@ -54,6 +54,10 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             state.client.labels().proxy_credentials = status;
             Action::Reply(Reply::Ok)
         }
+        Control::NoJournal => {
+            state.client.labels().proxy_lacks_journal = true;
+            Action::Reply(Reply::Ok)
+        }
         Control::Open(grant) => {
             let user = state.user.as_ref().ok_or(Reject::NoAuth)?;
             check_permissions(user, &["SESSION".into(), "OPEN".into()])?;

@@ -80,9 +80,10 @@ impl World {
                 "connection {id}: {jobs:?}"
             );
         }
+        let polled = self.read_all("awaited", &["LRANGE {awaited}polled 0 -1".to_string()])?.concat();
         self.remove_proxy()?;
         self.servers().for_each(|server| self.break_connections(server));
-        self.applications.jobs.check(&jobs)?;
+        self.applications.jobs.check(&[jobs, polled].concat())?;
         self.applications.expiries.check()?;
         self.applications.messages.check()
     }

@@ -1,8 +1,12 @@
-//! Restarts of the proxy after SIGTERM, behind a port that stays open. The phases and their time
-//! limits match `Proxy::serve`.
+//! Restarts of the proxy after SIGTERM or a crash, behind a port that stays open. The phases and
+//! their time limits match `Proxy::serve`.
+//!
+//! A client receives a reply in the step in which the proxy begins to deliver it, so a crash
+//! excuses neither a lost job nor a late write.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
+use bytes::BytesMut;
 use pontoon_clerk::machine::Input;
 use pontoon_proxy::{Drain, Pipelines, Relay};
 
@@ -38,6 +42,8 @@ pub(crate) enum RestartEvent {
     /// A random restart is due. A fault may strike the proxy's server first.
     Due,
     Signal,
+    /// The proxy is killed. So may its successor be, while it's recovering.
+    Crash,
     /// The proxy checks whether its phase is over.
     Poll,
 }
@@ -95,20 +101,27 @@ impl World {
 
     pub(super) fn on_restart_event(&mut self, event: RestartEvent) {
         match event {
-            RestartEvent::Due if self.applications.are_stopped => {}
+            RestartEvent::Due | RestartEvent::Crash if self.applications.are_stopped => {}
             RestartEvent::Due => {
                 if self.rng.chance(0.6)
                     && let Some(server) = self.route_of_proxy()
                 {
                     self.strike_route(server);
                 }
-                self.schedule_restart((0, 200 * MS), RestartEvent::Signal);
+                let end = *self.rng.pick(&[RestartEvent::Signal, RestartEvent::Crash]);
+                self.schedule_restart((0, 200 * MS), end);
                 self.schedule_restart((SECOND, 6 * SECOND), RestartEvent::Due);
             }
-            RestartEvent::Signal if self.proxy().phase != Phase::Serving => {}
+            RestartEvent::Signal | RestartEvent::Crash if self.proxy().phase != Phase::Serving => {}
             RestartEvent::Signal => {
                 self.enter_phase(Phase::Draining(self.now));
                 self.poll_restart();
+            }
+            RestartEvent::Crash => {
+                self.crash_proxy();
+                if self.rng.chance(0.5) {
+                    self.schedule_restart((0, 150 * MS), RestartEvent::Crash);
+                }
             }
             RestartEvent::Poll => self.poll_restart(),
         }
@@ -166,19 +179,29 @@ impl World {
         }
     }
 
-    fn has_unfenced_writes(&mut self) -> bool {
-        let now = Duration::from_micros(self.now);
-        let metrics = self.proxy().router.metrics(now, 0, 0);
-        metrics.lines().any(|line| line.starts_with("pontoon_proxy_barriers") && !line.ends_with(" 0"))
+    /// Kills the proxy, and replaces it with one that has the same settings and journal.
+    pub fn crash_proxy(&mut self) {
+        trace!(self, "the proxy crashes");
+        self.counts.add("crashes of the proxy", 1);
+        let result = self.check_requeues();
+        self.record(result);
+        let relays = mem::take(&mut self.proxy().relays);
+        self.proxy().sockets.clear();
+        if self.may_lose_sessions() {
+            // The proxy may have found a session expired, and not have reported its pop yet.
+            for _ in 0..relays.len() + self.proxy().router.requeues() {
+                self.applications.on_lost_pop();
+            }
+        }
+        self.replace_proxy();
+        for application in relays.into_keys() {
+            self.pass_replies(application, BytesMut::new(), true);
+        }
     }
 
     fn replace_proxy(&mut self) {
         self.counts.add("restarts of the proxy", 1);
         self.count_requeues();
-        if self.has_unfenced_writes() {
-            self.counts.add("restarts with unfenced writes", 1);
-            self.excuse_late_attempts();
-        }
         for owner in self.proxy().wires.values().map(|wire| wire.owner).collect::<Vec<Owner>>() {
             self.leave_wire(owner);
         }
@@ -186,7 +209,8 @@ impl World {
         self.proxy().faults.retain(|_, (fault, _)| *fault != AddressFault::TakenOver);
         let settings = self.proxy().settings.clone();
         self.proxy().pipelines = Pipelines::new(settings.pipelines);
-        self.proxy().router = self.new_router(&settings);
+        let journal = self.proxy().journal.clone();
+        self.proxy().router = self.new_router(&settings, &journal);
         self.enter_phase(Phase::Serving);
         self.schedule(0, Event::Proxy(ProxyEvent::Tick));
     }

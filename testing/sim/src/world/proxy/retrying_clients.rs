@@ -7,7 +7,7 @@
 use bytes::BytesMut;
 use pontoon_resp::{Reply, ReplyParser, parse_integer};
 
-use super::{Event, ProxyEvent, World};
+use super::{Event, Proxy, ProxyEvent, World};
 use crate::{
     check::{Violation, ensure},
     command::words,
@@ -45,7 +45,7 @@ pub(super) struct RetryingClient {
     steps_at: u64,
     /// The time of the latest write.
     wrote_at: u64,
-    /// The pipelines whose writes no proxy has fenced, because it exited or saw no timeout.
+    /// The pipelines whose writes no proxy has fenced, because it saw no timeout.
     unfenced: Vec<i64>,
 }
 
@@ -95,13 +95,6 @@ impl World {
             }
         }
         Ok(executions_max)
-    }
-
-    /// Allows the attempts of each client's current pipeline to land late.
-    pub(super) fn excuse_late_attempts(&mut self) {
-        for client in &mut self.proxy().retrying_clients {
-            client.unfenced.push(client.done.cast_signed());
-        }
     }
 
     pub(super) fn step_retrying_client(&mut self, id: usize) {
@@ -163,9 +156,11 @@ impl World {
 
     fn abandon_attempt(&mut self, id: usize) {
         let now = self.now;
-        let client = &mut self.proxy().retrying_clients[id];
+        let Proxy { retrying_clients, relays, .. } = self.proxy();
+        let client = &mut retrying_clients[id];
         let connection = client.connection.take().expect("it's connected");
-        if now < client.wrote_at + WAIT_US_MIN {
+        // A connection that the proxy has lost or closed is always fenced.
+        if relays.contains_key(&connection) && now < client.wrote_at + WAIT_US_MIN {
             client.unfenced.push(client.done.cast_signed());
         }
         trace!(self, "a{connection} closes");

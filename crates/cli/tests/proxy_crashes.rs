@@ -1,0 +1,136 @@
+//! Jobs whose replies never reach their workers, because the proxy is killed or a worker times out.
+
+use std::{
+    fs::{self, Permissions},
+    os::unix::fs::{PermissionsExt, symlink},
+    path::PathBuf,
+};
+
+use nix::sys::signal::Signal;
+use pontoon_resp::Reply;
+
+use crate::support::{Cluster, Connection, array, bulk, free_port, pontoon, proxy::Proxy, wait_until};
+
+fn private_directory(cluster: &Cluster) -> PathBuf {
+    cluster.path("run").join(format!("pontoon-proxy-{}", pontoon_os::effective_user_id()))
+}
+
+fn journals(cluster: &Cluster) -> Vec<PathBuf> {
+    fs::read_dir(private_directory(cluster)).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn kill(mut proxy: Proxy) {
+    proxy.process.signal(Signal::SIGKILL);
+    proxy.process.wait();
+}
+
+/// Has the cluster pop a job from `jobs` for a worker whose reply stays in the proxy.
+fn strand_job(proxy: &Proxy, root: &mut Connection) -> Connection {
+    root.ask("SETRANGE page 15000000 x");
+    assert_eq!(root.ask("RPUSH jobs a b"), Reply::Integer(2));
+    // The first reply doesn't fit into the socket.
+    let mut worker = proxy.connect();
+    worker.send(b"GET page\r\nBRPOP jobs 0\r\n").unwrap();
+    wait_until("a job is taken", || root.ask("LLEN jobs") == Reply::Integer(1));
+    worker
+}
+
+#[test]
+fn a_restarted_proxy_requeues_only_the_undelivered_jobs() {
+    let cluster = Cluster::start(1, &[]);
+    let (mut root, listen) = (cluster.connect(1), format!("127.0.0.1:{}", free_port()));
+    let proxy = Proxy::start(&cluster, &["--listen", &listen]);
+    let _stranded = strand_job(&proxy, &mut root);
+    root.ask("RPUSH done c");
+    let mut served = proxy.connect();
+    assert_eq!(served.ask("BRPOP done 0"), array(&["done", "c"]));
+    kill(proxy);
+
+    // The sessions belong to the previous user.
+    assert_eq!(root.ask("ACL SETUSER proxy on >sesame +session +pontoon|members"), Reply::Ok);
+    let password = cluster.path("password").display().to_string();
+    fs::write(&password, "sesame").unwrap();
+    let mut proxy =
+        Proxy::start(&cluster, &["--listen", &listen, "--user", "proxy", "--password-file", &password]);
+    let mut client = proxy.connect();
+    assert_eq!(client.ask("LRANGE jobs 0 -1"), array(&["a", "b"]));
+    assert_eq!(client.ask("LPOP done"), Reply::Nil);
+
+    let mode = |path: &PathBuf| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    assert_eq!(mode(&private_directory(&cluster)), 0o700);
+    assert_eq!(journals(&cluster).iter().map(mode).collect::<Vec<_>>(), [0o600]);
+    assert!(proxy.stop().success());
+    assert!(journals(&cluster).is_empty());
+}
+
+#[test]
+fn a_proxy_leaves_the_journal_of_a_running_proxy_alone() {
+    let cluster = Cluster::start(1, &[]);
+    let (mut root, listen) = (cluster.connect(1), format!("127.0.0.1:{}", free_port()));
+    let start = || Proxy::start(&cluster, &["--reuse-port", "--listen", &listen]);
+    let old = start();
+    let _stranded = strand_job(&old, &mut root);
+    let mut new = start();
+    wait_until("each proxy has a journal", || journals(&cluster).len() == 2);
+    kill(old);
+    assert_eq!(new.connect().ask("LLEN jobs"), Reply::Integer(1));
+    assert!(new.stop().success());
+    assert_eq!(start().connect().ask("LLEN jobs"), Reply::Integer(2));
+}
+
+#[test]
+fn a_proxy_starts_with_a_damaged_journal() {
+    let cluster = Cluster::start(1, &[]);
+    let listen = format!("127.0.0.1:{}", free_port());
+    for (count, contents) in (1..).zip([&b""[..], b"short", &[0xff; 5_003], b""]) {
+        let proxy = Proxy::start(&cluster, &["--listen", &listen]);
+        assert_eq!(proxy.connect().ask("INCR n"), Reply::Integer(count));
+        assert_eq!(proxy.connect().ask("PROXY WARNINGS"), array(&[]));
+        kill(proxy);
+        fs::write(&journals(&cluster)[0], contents).unwrap();
+    }
+}
+
+#[test]
+fn a_proxy_without_a_private_directory_serves_and_is_reported() {
+    let cluster = Cluster::start(1, &[]);
+    let (directory, elsewhere) = (private_directory(&cluster), cluster.path("elsewhere"));
+    fs::create_dir_all(cluster.path("run")).unwrap();
+    fs::create_dir(&elsewhere).unwrap();
+    let is_reported = || cluster.run(&["doctor"]).stdout.contains("can't write its journal");
+    let check = || {
+        let mut program = pontoon(&[]);
+        program.stderr(fs::File::create(cluster.path("proxy.log")).unwrap());
+        let mut proxy = Proxy::start_program(program, &cluster, &["--log-level", "warn"]);
+        assert_eq!(proxy.connect().ask("SET k v"), Reply::Ok);
+        wait_until("the doctor reports the proxy", is_reported);
+        assert!(journals(&cluster).is_empty());
+        assert!(proxy.stop().success());
+        assert!(fs::read_to_string(cluster.path("proxy.log")).unwrap().contains(directory.to_str().unwrap()));
+        wait_until("the report ends", || !is_reported());
+    };
+    fs::set_permissions(&elsewhere, Permissions::from_mode(0o700)).unwrap();
+    symlink(&elsewhere, &directory).unwrap();
+    check();
+    fs::remove_file(&directory).unwrap();
+    fs::rename(&elsewhere, &directory).unwrap();
+    fs::set_permissions(&directory, Permissions::from_mode(0o755)).unwrap();
+    check();
+}
+
+#[test]
+fn a_pop_that_times_out_keeps_its_job() {
+    let cluster = Cluster::start(1, &[]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut worker = proxy.connect();
+    assert_eq!(worker.ask("RPUSH jobs a b c"), Reply::Integer(3));
+    cluster.pause(1);
+    worker.set_timeout(std::time::Duration::from_millis(500));
+    assert_eq!(worker.try_call(&["LPOP", "jobs"]), None);
+    drop(worker);
+    let mut retry = proxy.connect();
+    // The proxy answers this itself, and has seen the earlier close by then.
+    retry.ask("PROXY WARNINGS");
+    cluster.resume(1);
+    assert_eq!(retry.ask("LPOP jobs"), bulk("a"));
+}

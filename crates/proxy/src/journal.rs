@@ -1,0 +1,262 @@
+//! The **journal**: the proxy's secret and sessions, in memory that outlives a crash.
+//!
+//! The next proxy uses it to [recover](crate::router): it requeues the pops that never reached a
+//! client, and fences all other writes. The journal must never cause a job to be repeated, so a pop
+//! is marked before it goes to a server, and unmarked before its reply goes to the client.
+//!
+//! A crash can fall between any two stores, so the word that validates the header or an entry is
+//! written last. `docs/formats.md` has the layout.
+
+use std::{
+    collections::BTreeMap,
+    fmt::Debug,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use pontoon_kv::{Seq, SessionId};
+use pontoon_resp::cluster::Slot;
+use tracing::warn;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+const MAGIC: u64 = u64::from_le_bytes(*b"PONTPXJ1");
+
+/// The words of the header: [`MAGIC`], the boot, the cluster, two for the secret, and a checksum.
+const HEADER_WORDS: usize = 6;
+
+/// The words of an entry. Its location is 0 while it's free.
+const SESSION: usize = 0;
+const REQUEUE: usize = 1;
+const LOCATION: usize = 2;
+const ENTRY_WORDS: usize = 3;
+
+/// The memory that holds a journal. Each store must survive a crash of the process, and the
+/// previous process must have ended.
+pub trait JournalMemory: Debug + Send {
+    /// Returns the contents, which may be anything at first.
+    fn words(&self) -> &[AtomicU64];
+
+    /// Appends enough zeros for the header and some entries.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no room.
+    fn grow(&mut self) -> io::Result<()>;
+}
+
+/// Memory of a fixed size, which successive routers of one process can share.
+impl JournalMemory for Arc<[AtomicU64]> {
+    fn words(&self) -> &[AtomicU64] {
+        self
+    }
+
+    fn grow(&mut self) -> io::Result<()> {
+        Err(io::ErrorKind::StorageFull.into())
+    }
+}
+
+/// A session in which a write may still execute.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Entry {
+    pub(crate) session: SessionId,
+    /// The first slot of the session's shard, or the slot to which a requeue was redirected.
+    pub(crate) slot: Slot,
+    /// The number of the requeue, if the session's last write is an undelivered pop.
+    pub(crate) requeue: Option<Seq>,
+}
+
+/// Records sessions in a [`JournalMemory`]. Without one, it records nothing.
+#[derive(Debug)]
+pub(crate) struct Journal {
+    memory: Option<Box<dyn JournalMemory>>,
+    boot: u64,
+    secret: u128,
+    /// The offset of each session's entry.
+    used: BTreeMap<SessionId, usize>,
+    /// The offsets of the free entries before `end`.
+    free: Vec<usize>,
+    end: usize,
+    /// Why the journal is missing or incomplete, if the proxy is meant to have one.
+    problem: Option<String>,
+}
+
+// Starting.
+impl Journal {
+    /// Creates a journal without memory. `secret` applies unless a predecessor's replaces it.
+    pub(crate) fn new(secret: u128) -> Journal {
+        let used = BTreeMap::new();
+        Journal { memory: None, boot: 0, secret, used, free: Vec::new(), end: HEADER_WORDS, problem: None }
+    }
+
+    /// Loads the entries in `memory`, unless it's damaged or from another boot. After a power
+    /// failure, a file may still mark a pop that was delivered.
+    pub(crate) fn attach(&mut self, mut memory: Box<dyn JournalMemory>, boot_id: &[u8]) {
+        if memory.words().len() < HEADER_WORDS
+            && let Err(error) = memory.grow()
+        {
+            return self.fail(&error);
+        }
+        self.memory = Some(memory);
+        self.boot = xxh3_64(boot_id);
+        let (cluster, secret) = self.stored_identity();
+        let is_valid =
+            self.header(cluster, secret).iter().enumerate().all(|(at, word)| self.load(at) == *word);
+        if !is_valid {
+            return;
+        }
+        while self.end + ENTRY_WORDS <= self.words().len() {
+            match self.entry_at(self.end) {
+                Some(Entry { session, .. }) if !self.used.contains_key(&session) => {
+                    self.used.insert(session, self.end);
+                }
+                _ => self.release(self.end),
+            }
+            self.end += ENTRY_WORDS;
+        }
+    }
+
+    /// Dedicates the journal to a cluster, and returns the predecessor's entries for that cluster.
+    /// If there are any, the journal keeps their secret, so it stays valid during the recovery.
+    pub(crate) fn bind(&mut self, cluster_id: &str) -> Vec<Entry> {
+        if self.memory.is_none() {
+            return Vec::new();
+        }
+        let cluster = xxh3_64(cluster_id.as_bytes());
+        let (stored_cluster, stored_secret) = self.stored_identity();
+        if !self.is_empty() && stored_cluster == cluster {
+            self.secret = stored_secret;
+            return self.used.values().filter_map(|at| self.entry_at(*at)).collect();
+        }
+        self.used.clear();
+        self.free.clear();
+        self.end = HEADER_WORDS;
+        for at in 0..self.words().len() {
+            self.store(at, 0);
+        }
+        for (at, word) in self.header(cluster, self.secret).into_iter().enumerate() {
+            self.store(at, word);
+        }
+        Vec::new()
+    }
+
+    /// Records why the journal can't be written.
+    pub(crate) fn fail(&mut self, error: &io::Error) {
+        if self.problem.is_none() {
+            let problem = format!(
+                "the proxy can't write its journal, so a crash would lose popped jobs: {error}; restart it \
+                 with a writable --runtime-dir"
+            );
+            warn!("{problem}");
+            self.problem = Some(problem);
+        }
+    }
+
+    pub(crate) fn problem(&self) -> Option<&str> {
+        self.problem.as_deref()
+    }
+
+    pub(crate) fn secret(&self) -> u128 {
+        self.secret
+    }
+
+    /// Whether a successor would have nothing to do.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.used.is_empty()
+    }
+}
+
+// Entries.
+impl Journal {
+    /// Adds a session, before any write uses it.
+    pub(crate) fn insert(&mut self, session: SessionId, slot: Slot) {
+        let Some(at) = self.allocate() else { return };
+        self.used.insert(session, at);
+        self.store(at + SESSION, session.0);
+        self.store(at + REQUEUE, 0);
+        self.store(at + LOCATION, location(session, slot));
+    }
+
+    /// Sets the number with which a successor must requeue the session's last write, if any.
+    pub(crate) fn set_requeue(&mut self, session: SessionId, requeue: Option<Seq>) {
+        if let Some(at) = self.used.get(&session) {
+            self.store(at + REQUEUE, requeue.map_or(0, |seq| seq.0));
+        }
+    }
+
+    /// Records that the session's requeue belongs to the shard of this slot.
+    pub(crate) fn relocate(&mut self, session: SessionId, slot: Slot) {
+        if let Some(at) = self.used.get(&session) {
+            self.store(at + LOCATION, location(session, slot));
+        }
+    }
+
+    /// Removes a session in which no write can execute anymore.
+    pub(crate) fn remove(&mut self, session: SessionId) {
+        if let Some(at) = self.used.remove(&session) {
+            self.release(at);
+        }
+    }
+
+    fn allocate(&mut self) -> Option<usize> {
+        if let Some(at) = self.free.pop() {
+            return Some(at);
+        }
+        let memory = self.memory.as_mut()?;
+        if memory.words().len() < self.end + ENTRY_WORDS
+            && let Err(error) = memory.grow()
+        {
+            self.fail(&error);
+            return None;
+        }
+        self.end += ENTRY_WORDS;
+        Some(self.end - ENTRY_WORDS)
+    }
+
+    fn release(&mut self, at: usize) {
+        self.store(at + LOCATION, 0);
+        self.free.push(at);
+    }
+}
+
+// The encoding.
+impl Journal {
+    fn header(&self, cluster: u64, secret: u128) -> [u64; HEADER_WORDS] {
+        let checksum = xxh3_64_with_seed(&secret.to_le_bytes(), cluster);
+        [MAGIC, self.boot, cluster, secret as u64, (secret >> 64) as u64, checksum]
+    }
+
+    /// Returns the cluster and the secret in the header, without verifying them.
+    fn stored_identity(&self) -> (u64, u128) {
+        (self.load(2), u128::from(self.load(3)) | u128::from(self.load(4)) << 64)
+    }
+
+    /// Returns `None` if the entry is free or damaged.
+    fn entry_at(&self, at: usize) -> Option<Entry> {
+        let session = SessionId(self.load(at + SESSION));
+        let slot = Slot::new(self.load(at + LOCATION) as u16)?;
+        let requeue = Some(Seq(self.load(at + REQUEUE))).filter(|seq| seq.0 != 0);
+        (self.load(at + LOCATION) == location(session, slot)).then_some(Entry { session, slot, requeue })
+    }
+
+    fn words(&self) -> &[AtomicU64] {
+        self.memory.as_ref().map_or(&[], |memory| memory.words())
+    }
+
+    fn load(&self, at: usize) -> u64 {
+        self.words()[at].load(Ordering::Acquire)
+    }
+
+    /// The ordering keeps the compiler from moving an earlier store behind this one.
+    fn store(&self, at: usize, word: u64) {
+        self.words()[at].store(word, Ordering::Release);
+    }
+}
+
+/// Combines a slot with a checksum. The result is never 0.
+fn location(session: SessionId, slot: Slot) -> u64 {
+    let slot = u64::from(slot.number());
+    (xxh3_64_with_seed(&session.0.to_le_bytes(), slot) | 1) << 16 | slot
+}
