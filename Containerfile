@@ -24,7 +24,7 @@ COPY --from=build /pontoon /usr/local/bin/pontoon
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY packaging/debian/copyright /usr/share/doc/pontoon/copyright
 # A new volume gets the owner of the directory at which it's mounted.
-RUN install --directory --owner=10001 --group=10001 --mode=700 /data /secrets /backups /spool
+RUN install --directory --owner=10001 --group=10001 --mode=700 /data /secrets /backups /spool /journal
 
 ARG PONTOON_COMMIT
 ARG PONTOON_REPOSITORY

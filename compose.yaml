@@ -67,8 +67,9 @@ services:
   proxy:
     <<: *service
     command: [proxy, --listen, "0.0.0.0:7000"]
-    environment: *client-settings
-    volumes: ["secrets:/secrets:ro"]
+    # A tmpfs mount wouldn't survive a restart of the container.
+    environment: { <<: *client-settings, PONTOON_PROXY_RUNTIME_DIR: /journal }
+    volumes: ["journal:/journal", "secrets:/secrets:ro"]
     ports: ["127.0.0.1:${PONTOON_PORT:-7000}:7000"]
     healthcheck:
       test: [CMD, pontoon, ready, --proxy, "127.0.0.1:7000"]
@@ -99,5 +100,6 @@ volumes:
   data-1:
   data-2:
   data-3:
+  journal:
   archive:
   spool:

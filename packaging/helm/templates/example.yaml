@@ -1,5 +1,5 @@
 {{- if .Values.example.enabled }}
-# An application with the proxy as its sidecar. Copy the container `proxy` and the volume into your own pods.
+# An application with the proxy as its sidecar. Copy the container `proxy` and the volumes into your own pods.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -19,7 +19,7 @@ spec:
         - name: proxy
           # This makes it a sidecar, which starts before the application and stops after it.
           restartPolicy: Always
-          args: [proxy, --listen, "127.0.0.1:6379"]
+          args: [proxy, --listen, "127.0.0.1:6379", --runtime-dir, /journal]
           {{- include "pontoon.container" . | nindent 10 }}
           # The application starts after a request has passed through the proxy.
           startupProbe:
@@ -30,6 +30,7 @@ spec:
             failureThreshold: 300
           volumeMounts:
             - { name: secrets, mountPath: /secrets, readOnly: true }
+            - { name: journal, mountPath: /journal }
       containers:
         - name: application
           image: {{ .Values.example.image }}
@@ -41,4 +42,6 @@ spec:
                 secretKeyRef: { name: {{ include "pontoon.secretName" . }}, key: password }
       volumes:
         - {{- include "pontoon.secretsVolume" (list . false) | nindent 10 }}
+        # Lets the proxy requeue popped jobs after a crash.
+        - { name: journal, emptyDir: { medium: Memory } }
 {{- end }}

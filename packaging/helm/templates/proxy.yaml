@@ -8,6 +8,7 @@
 {{- $env := dict
   "PONTOON_PROXY_LISTEN" "0.0.0.0:6379"
   "PONTOON_PROXY_ADMIN_LISTEN" "0.0.0.0:9000"
+  "PONTOON_PROXY_RUNTIME_DIR" "/journal"
   "PONTOON_PROXY_DRAIN_TIME" (printf "%ds" (int .Values.stop.drainSeconds)) }}
 {{- if $certificate }}
 {{- $env = merge $env (dict
@@ -68,11 +69,13 @@ spec:
             failureThreshold: 5
           volumeMounts:
             - { name: secrets, mountPath: /secrets, readOnly: true }
+            - { name: journal, mountPath: /journal }
             {{- if $certificate }}
             - { name: certificate, mountPath: /certificate, readOnly: true }
             {{- end }}
       volumes:
         - {{- include "pontoon.secretsVolume" (list . false) | nindent 10 }}
+        - { name: journal, emptyDir: { medium: Memory } }
         {{- with $certificate }}
         - { name: certificate, secret: { secretName: {{ . }}, defaultMode: 288 } } # 0440
         {{- end }}
