@@ -27,6 +27,7 @@ mod key_events;
 mod keyspace;
 mod limits;
 mod members;
+mod migration;
 mod oversized;
 mod owners;
 mod pins;

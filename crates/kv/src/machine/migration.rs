@@ -6,16 +6,18 @@
 //!
 //! That revision split JSON documents more eagerly, charged other steps for editing and querying
 //! them, and ranked search results from other samples. A write that it acknowledged can therefore
-//! exceed a limit in the replay. The log has no replies to compare with, so a [`Migration`] reports
-//! every write whose result may have changed. It can't detect a write that exceeded a limit
-//! originally and succeeds in the replay.
+//! exceed a limit in the replay, and one that a full database refused can succeed. The log has no
+//! replies to compare with, so a [`Migration`] reports every write whose result may have changed.
+//! It can't detect a write that exceeded its step budget originally and succeeds in the replay.
 
 use std::{collections::BTreeMap, fmt, slice};
 
 use super::applying::describe;
 use crate::{
-    Entry, FeatureLevel, Machine, Outcome, Proposal, ProposalId, Proposals, Refusal, Reply, Revisions, Seq,
-    SessionId, Store, StoreError, data::usage::Features, exec::spec::RUNS_SCRIPT,
+    Database, Entry, FeatureLevel, Machine, Outcome, Proposal, ProposalId, Proposals, Refusal, Reply,
+    Revisions, Seq, SessionId, Store, StoreError,
+    data::{counts::Counts, usage::Features},
+    exec::{call::documents::GROWTH_MAX, spec::RUNS_SCRIPT},
 };
 
 /// Maximum number of writes that a [`DoubtfulWrites`] error lists.
@@ -57,12 +59,14 @@ impl Migration {
             return machine.apply_all(entries);
         }
         for entry in entries {
+            let crowded = if self.may_differ { crowded_databases(machine)? } else { Vec::new() };
             let outcomes = machine.apply(slice::from_ref(entry))?;
             let Features { stores_json, queries } = machine.features;
             self.may_differ |= revisions.need_migration_at(machine.limits().level)
                 && (stores_json || queries || !machine.indexes.is_empty());
             if self.may_differ {
-                self.review(entry, &outcomes, machine.features);
+                let crowded = [crowded, crowded_databases(machine)?].concat();
+                self.review(entry, &outcomes, machine.features, &crowded);
             }
         }
         Ok(())
@@ -84,7 +88,13 @@ impl Migration {
         if writes.is_empty() { Ok(()) } else { Err(DoubtfulWrites(writes)) }
     }
 
-    fn review<K>(&mut self, entry: &Entry, outcomes: &[(K, Outcome)], features: Features) {
+    fn review<K>(
+        &mut self,
+        entry: &Entry,
+        outcomes: &[(K, Outcome)],
+        features: Features,
+        crowded: &[Database],
+    ) {
         let proposals = Proposals::decode(entry.data.clone()).unwrap_or_default();
         for (position, (proposal, (_, outcome))) in proposals.iter().zip(outcomes).enumerate() {
             let Proposal::Server { session, seq, step_limit, command, .. } = proposal else { continue };
@@ -103,6 +113,10 @@ impl Migration {
                 Outcome::Reply(_) if step_limit.is_some() && has_other_price => {
                     Some("it may have been throttled originally")
                 }
+                // A script can select any database.
+                Outcome::Reply(_) if crowded.iter().any(|full| is_script || *full == command.database()) => {
+                    Some("its database may have been full originally")
+                }
                 _ => None,
             };
             let request = (*session, *seq);
@@ -113,6 +127,18 @@ impl Migration {
             }
         }
     }
+}
+
+/// Returns the databases that would reach their size limit if all their documents were split.
+fn crowded_databases<S: Store>(machine: &Machine<S>) -> Result<Vec<Database>, StoreError> {
+    let mut crowded = Vec::new();
+    for database in Database::all() {
+        let bytes_max = machine.limits().quotas.of(database).bytes_max;
+        if bytes_max > 0 && Counts::load(machine.store(), database)?.bytes * GROWTH_MAX >= bytes_max {
+            crowded.push(database);
+        }
+    }
+    Ok(crowded)
 }
 
 /// Whether a limit on work, memory or space has refused a request. Such errors have no common code,

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// A split value takes up to this many times the length of its text, if its members are tiny.
-const GROWTH_MAX: u64 = 4;
+pub(crate) const GROWTH_MAX: u64 = 4;
 /// A request may spend one part in this many of `write-memory-max` on conversions. By default, that
 /// covers an entry of `value-bytes-max`.
 const ALLOWANCE_PARTS: u64 = 8;
