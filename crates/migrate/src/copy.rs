@@ -105,7 +105,7 @@ pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     result?;
     if fired > 0 {
         return Err(Failure::new(format_args!(
-            "{fired} matching timers fired on {source} during the copy, so they may never fire in the \
+            "{fired} matching timers fired on {source} without being handled, so they may never fire in the \
              cluster: handle their entries in the source's {EXPIRY_STREAM}, or move the data with `pontoon \
              export` and `pontoon import`, which keep every timer"
         )));
@@ -133,17 +133,17 @@ impl Copier<'_> {
 
     /// Copies a database that records its expired keys, and reports the timers that it may miss.
     fn copy_timers(&mut self, scanner: &mut Scanner) -> Result<(), Failure> {
-        let before_backlog = Mark::at_end(&mut scanner.reader)?;
+        let last_read = Mark::at_last_read(&mut scanner.reader)?;
         timers::await_backlog(&mut scanner.reader, self.progress)?;
         let after_backlog = Mark::at_end(&mut scanner.reader)?;
         self.copy_keys(scanner)?;
         timers::await_backlog(&mut scanner.reader, self.progress)?;
-        let kept = if self.has_copied_stream { after_backlog } else { before_backlog };
+        let kept = if self.has_copied_stream { after_backlog } else { last_read };
         kept.visit_later(&mut scanner.reader, |key| {
             if self.is_wanted(key) {
                 self.fired += 1;
                 if self.fired <= NAMED_MAX {
-                    self.report(key, "the timer fired on the source during the copy");
+                    self.report(key, "the timer has fired on the source");
                 }
             }
         })

@@ -50,6 +50,18 @@ fn a_copy_that_includes_the_stream_keeps_the_timers_that_are_due() {
 }
 
 #[test]
+fn a_copy_fails_if_a_matching_timer_fired_earlier_and_is_unread() {
+    let (source, target) = (recording(), recording());
+    let mut client = source.connect(1);
+    run(&mut client, "XGROUP CREATE __expired__ w 0 MKSTREAM; SET timer:1 v PX 1; SET timer:2 v EX 9999");
+    source.wait_until("the timer fires", || client.ask("XLEN __expired__") == Reply::Integer(1));
+    let url = format!("redis://{}", source.address(1));
+    pontoon(&target, &["copy", &url, "--match", "timer:*"]).expect(1, &["1 matching timers fired"]);
+    client.ask("XREADGROUP GROUP w one STREAMS __expired__ >");
+    pontoon(&target, &["copy", &url, "--match", "timer:*"]).expect(0, &[]);
+}
+
+#[test]
 fn a_copy_fails_only_if_it_misses_a_matching_timer() {
     let target = recording();
     for (pattern, code, text) in [("timer:*", 1, "matching timers fired"), ("other", 0, "copied: 1")] {

@@ -15,7 +15,10 @@ use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
 use pontoon_kv::{Database, EXPIRY_STREAM};
 use pontoon_resp::{ErrorCode, Reply};
 
-use crate::reader::{Reader, array, fields, text, words};
+use crate::{
+    pages::streams::StreamId,
+    reader::{Reader, array, fields, text, words},
+};
 
 /// How long the source may take to record its overdue timers, which is enough for two million.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(600);
@@ -67,6 +70,15 @@ impl Mark {
     pub(super) fn at_end(source: &mut Reader) -> Result<Mark, Failure> {
         let last = read(source, &["XREVRANGE", EXPIRY_STREAM, "+", "-", "COUNT", "1"])?.pop();
         Ok(last.map_or_else(|| Mark("0-0".to_string()), |(mark, _)| mark))
+    }
+
+    /// Marks the last entry that every consumer group has read. A restored source has no consumers,
+    /// so nobody will handle the later entries there.
+    pub(super) fn at_last_read(source: &mut Reader) -> Result<Mark, Failure> {
+        // The reply is an error if there is no stream.
+        let groups = array(source.try_call(words(&["XINFO", "GROUPS", EXPIRY_STREAM]))?).unwrap_or_default();
+        let last_read = |group| StreamId::parse(fields(group)?.remove("last-delivered-id")?);
+        Ok(Mark(groups.into_iter().map(last_read).min().flatten().unwrap_or(StreamId::ZERO).to_string()))
     }
 
     /// Visits the keys that have been recorded since this mark. An entry that a consumer has

@@ -15,7 +15,7 @@ pub(crate) struct StreamId(u128);
 impl StreamId {
     pub(crate) const ZERO: StreamId = StreamId(0);
 
-    fn parse(value: Reply) -> Option<StreamId> {
+    pub(crate) fn parse(value: Reply) -> Option<StreamId> {
         let text = text(value)?;
         let (ms, number) = str::from_utf8(&text).ok()?.split_once('-')?;
         Some(StreamId(u128::from(ms.parse::<u64>().ok()?) << 64 | u128::from(number.parse::<u64>().ok()?)))
