@@ -292,7 +292,7 @@ fn binaries_without_a_common_protocol_report_each_other() {
     assert_eq!(right, Err(HandshakeError::Version { ours: ours.into(), theirs: theirs.into() }));
     let Err(HandshakeError::Refused(Refusal { text: why, .. })) = left else { panic!("{left:?}") };
     assert!(why.contains("but this member runs Pontoon 9.1 (protocols 90 to 100)"), "{why}");
-    assert!(why.ends_with("upgrade the older one"), "{why}");
+    assert!(why.contains("upgrade the older one"), "{why}");
 }
 
 #[test]

@@ -17,7 +17,7 @@ pub enum HandshakeError {
     /// The two binaries have no peer protocol version in common.
     #[error(
         "incompatible peer protocols: the other member runs {theirs}, but this member runs {ours}: \
-         upgrade the older one"
+         upgrade the older one. To skip a release, restart all servers together: see docs/operations/upgrade.md"
     )]
     Version {
         /// This server's build.
