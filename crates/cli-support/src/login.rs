@@ -146,9 +146,24 @@ pub fn trim(text: &str) -> &str {
     })
 }
 
-/// Appends advice to a server error that was caused by authentication or TLS.
+/// Prepares a server's error for a message: removes [secrets](without_secrets), and appends advice
+/// if it was caused by authentication or TLS.
 pub fn with_advice(refusal: &str) -> String {
-    format!("{refusal}{}", advice(refusal).unwrap_or_default())
+    format!("{}{}", without_secrets(refusal), advice(refusal).unwrap_or_default())
+}
+
+/// Removes the arguments that Redis's errors quote and that may be passwords: those of an unknown
+/// command, and any ACL rule that isn't about commands, keys or channels.
+pub fn without_secrets(error: &str) -> String {
+    let error = error.split(", with args beginning with").next().unwrap_or_default();
+    if let Some((start, rest)) = error.split_once("SETUSER modifier '")
+        && !rest.starts_with(['+', '-', '~', '%', '&'])
+        && !rest.starts_with("db=")
+    {
+        let reason = rest.rsplit_once("': ").map_or("", |(_, reason)| reason);
+        return format!("{start}SETUSER modifier '***': {reason}");
+    }
+    error.to_string()
 }
 
 /// Returns a parenthesized hint about the flags to change after an authentication or TLS error, or

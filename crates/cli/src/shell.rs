@@ -51,7 +51,9 @@ const REDIS_CLI_FLAGS: &str = "not executed: instead of redis-cli's -h, -p, -a a
     --servers HOST:PORT and PONTOON_PASSWORD. See --help for all options";
 
 pub fn run(mut args: ShellArgs) -> Result<(), Failure> {
-    if !args.redis_cli_flags.is_empty() {
+    // A server would quote a URL, with its password, as an unknown command.
+    let starts_with_url = args.command.first().is_some_and(|word| word.to_string_lossy().contains("://"));
+    if !args.redis_cli_flags.is_empty() || starts_with_url {
         return Err(Failure::new(REDIS_CLI_FLAGS));
     }
     let interrupts = Interrupts::start()?;
@@ -106,8 +108,30 @@ fn scan(
         };
         output::write_result(&[&Vec::from_iter(keys.iter().flat_map(|key| format.render(&[], key)))])?;
         if cursor == "0" {
-            return Ok(());
+            break;
         }
         request[1] = cursor.clone();
     }
+    match may_be_one_shard(client).map_err(|error| incomplete(&error.to_string()))? {
+        true => Err(incomplete(
+            "a direct connection reaches only one shard. Omit --direct, and give the user +session and \
+             +pontoon|members",
+        )),
+        false => Ok(()),
+    }
+}
+
+/// Whether the server is in cluster mode, and doesn't show that it owns all slots. Any user may send
+/// `HELLO`, and a proxy never reports that mode.
+fn may_be_one_shard(client: &mut Client) -> io::Result<bool> {
+    let is_cluster = match client.call(&["HELLO".into()])? {
+        Reply::Array(fields) => fields.contains(&Reply::Bytes("cluster".into())),
+        Reply::Map(fields) => fields.iter().any(|(_, value)| *value == Reply::Bytes("cluster".into())),
+        _ => false,
+    };
+    if !is_cluster {
+        return Ok(false);
+    }
+    let Reply::Bytes(info) = client.call(&["INFO".into(), "raft".into()])? else { return Ok(true) };
+    Ok(!String::from_utf8_lossy(&info).lines().any(|line| line == "raft_slots:0-16383"))
 }

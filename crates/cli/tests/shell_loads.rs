@@ -45,14 +45,26 @@ fn a_load_that_stops_says_which_lines_ran() {
                 ["line 9: not executed", "the transaction from line 7 on was not executed; lines 1 to 6 ran"],
                 "2",
             ),
+            (
+                "MULTI\nINCR n\nHSET h a 1 b\nEXEC\nINCR n\nSELECT 0\nINCR n",
+                ["line 4: executed, but one command failed with ERR wrong number", "were skipped"],
+                if mode.is_empty() { "1" } else { "2" },
+            ),
+            ("INCR n\nMULTI\nINCR n\nEXEC now\nINCR n", ["line 4: EXECABORT", "line 1 ran"], "1"),
             ("INCR n\nHGET n f\nSELECT 99\nINCR n", ["line 2: WRONGTYPE", "lines 1 to 2 ran"], "1"),
         ] {
             client.ask("DEL n");
             with_input(&cluster, mode, input).expect(1, &report);
             assert_eq!(client.ask("GET n"), bulk(count), "{mode:?} {input}");
         }
-        let ended = with_input(&cluster, mode, "AUHT sesame");
-        assert!(!ended.expect(1, &["'AUHT'"]).stderr.contains("sesame"), "{}", ended.stderr);
+        for line in ["AUHT sesame", "ACL SETUSER a <sesame", "ACL SETUSER a #sesame", "ACL SETUSER a sesame"]
+        {
+            let each = Vec::from_iter(["each"].into_iter().chain(line.split(' ')));
+            let each = Ended::of(pontoon(&each).env("PONTOON_SERVERS", cluster.address(1)));
+            for ended in [with_input(&cluster, mode, line), each] {
+                assert!(!ended.expect(1, &["ERR"]).stderr.contains("sesame"), "{}", ended.stderr);
+            }
+        }
     }
 }
 
@@ -149,4 +161,5 @@ fn scan_lists_the_matching_keys_of_every_shard() {
     assert_eq!(found, keys);
     assert_eq!(scan(&[]).lines().count(), 100);
     assert_eq!(scan(&["-n", "1"]), "");
+    Ended::of(&mut cli(&cluster, &["--scan", "--direct"])).expect(1, &["only one shard"]);
 }

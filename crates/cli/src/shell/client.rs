@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use nix::sys::signal::Signal;
 use pontoon_cli_support::{
-    login::with_advice,
+    login::{with_advice, without_secrets},
     terminal::failure::{FAILED, Failure, UNKNOWN},
 };
 use pontoon_kv::Database;
@@ -28,8 +28,13 @@ const ABORTED: &str = "the transaction was not executed, because a watched key h
 
 /// How the errors for a command that wasn't understood begin. It may have been meant as a
 /// prerequisite of the next ones, or the input may not be commands at all.
-const NOT_UNDERSTOOD: [&str; 4] =
-    ["ERR unknown command", "ERR unknown subcommand", "ERR wrong number of arguments", "ERR syntax error"];
+const NOT_UNDERSTOOD: [&str; 5] = [
+    "ERR unknown command",
+    "ERR unknown subcommand",
+    "ERR wrong number of arguments",
+    "ERR syntax error",
+    "EXECABORT Transaction discarded because of: wrong number of arguments",
+];
 
 /// A client that prints its replies on stdout. If its connection ends, the next command opens a new
 /// one with the same user, protocol and database.
@@ -244,14 +249,20 @@ impl Client {
         let error = error_of(words, reply)?;
         let code = if ErrorCode::Unknown.begins(error) { UNKNOWN } else { FAILED };
         self.exit_code = self.exit_code.max(Some(code));
+        let is_exec = is_command(words, "exec");
+        let misunderstood = match reply {
+            Reply::Array(replies) if is_exec => replies.iter().find_map(not_understood),
+            _ => not_understood(reply),
+        };
         // Continuing through an outage would leave gaps that are hard to find.
         let is_fatal = is_prerequisite
-            || ErrorCode::of(error).is_some_and(ErrorCode::is_retryable)
-            || matches!(reply, Reply::Error(_))
-                && NOT_UNDERSTOOD.iter().any(|start| error.starts_with(start));
+            || misunderstood.is_some()
+            || ErrorCode::of(error).is_some_and(ErrorCode::is_retryable);
         // The arguments of a mistyped `AUTH` mustn't end up in a job's error log.
-        let error =
-            printable(error.split(", with args beginning with").next().unwrap_or_default().as_bytes());
+        let mut error = printable(without_secrets(misunderstood.unwrap_or(error)).as_bytes());
+        if is_fatal && is_exec && matches!(reply, Reply::Array(_)) {
+            error = format!("executed, but one command failed with {error}");
+        }
         Some(if is_fatal { Outcome::FailedFatally(error) } else { Outcome::Failed(error) })
     }
 
@@ -310,6 +321,14 @@ fn open(connector: &Connector, context: &Context) -> Result<Connection, Failure>
 fn selects_missing_database(words: &[Bytes]) -> bool {
     let database = |word: &Bytes| Database::new(parse_integer(word)?.try_into().ok()?);
     is_command(words, "select") && words.get(1).and_then(database).is_none()
+}
+
+/// Returns the error in a reply if it says that the command wasn't understood.
+fn not_understood(reply: &Reply) -> Option<&str> {
+    match reply {
+        Reply::Error(error) if NOT_UNDERSTOOD.iter().any(|start| error.starts_with(start)) => Some(error),
+        _ => None,
+    }
 }
 
 /// Returns the reason why a command has failed, if it has.
