@@ -44,8 +44,8 @@ fn users() -> Vec<String> {
     let permissions = ["%R~", "%W~", "~", "~no"];
     let on_keys =
         permissions.map(|first| permissions.map(|others| format!("+@all {first}k1 {others}k[2-9]")));
-    // This Redis has no modules for JSON and search.
-    let on_categories = (Categories::JSON | Categories::SEARCH | Categories::BLOOM)
+    // This Redis has no modules.
+    let on_categories = (Categories::JSON | Categories::SEARCH | Categories::BLOOM | Categories::EMPTY)
         .complement()
         .names()
         .map(|name| format!("+@{name} ~* &*"));

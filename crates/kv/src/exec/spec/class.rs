@@ -164,7 +164,7 @@ bitflags! {
 impl Categories {
     /// The categories in which Pontoon has no commands. They exist so that Redis's users can be
     /// recreated with all of their rules.
-    const EMPTY: Categories = Categories::ARRAY
+    pub const EMPTY: Categories = Categories::ARRAY
         .union(Categories::CMS)
         .union(Categories::CUCKOO)
         .union(Categories::TDIGEST)
