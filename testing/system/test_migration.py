@@ -1,6 +1,6 @@
 """Moves a running BullMQ application from Redis 8.8 to three servers, with the commands of docs/move-from-redis.md.
 
-Each job must run exactly once. Then imports from Kvrocks.
+Each job must run exactly once. Then imports from Kvrocks. Also reaches sources with self-made certificates.
 """
 
 import os
@@ -25,8 +25,8 @@ OTHER_WRITES = [
 ]
 
 
-def documented_commands(port):
-    section = (ROOT / "docs/move-from-redis.md").read_text().split("\n## Move a running server")[1].split("\n## ")[0]
+def documented_commands(port, heading):
+    section = (ROOT / "docs/move-from-redis.md").read_text().split(f"# {heading}\n")[1].split("\n#")[0]
     section = section.replace("old:6379", f"{OLD}:{port}").replace("-h old", f"-h {OLD} -p {port}")
     return re.findall(r"^\$ (.*)", section, re.MULTILINE)
 
@@ -46,7 +46,8 @@ def move_application(cluster):
     application = cluster.spawn("application", command, cwd=cluster.directory)
     cluster.await_log("application", "running")
 
-    first, *others = documented_commands(cluster.port)
+    first, compare, _ = documented_commands(cluster.port, "Move a running server")
+    others = [compare, *documented_commands(cluster.port, "Hold writes instead of refusing them")]
     assert first.startswith("pontoon import redis://"), "the manual doesn't begin with the import"
     importer = cluster.spawn("import", ["bash", "-c", f"exec {first}"])
     cluster.await_log("import", "\nfollowing 127")
@@ -90,3 +91,24 @@ def test_migration(cluster):
     os.environ["PONTOON_SERVERS"] = cluster.addresses()
     move_application(cluster)
     import_from_kvrocks(cluster)
+
+
+@pytest.mark.tools("redis")
+def test_a_self_made_certificate_can_be_pinned(cluster):
+    shell = lambda line: run("bash", "-ec", line, cwd=cluster.directory, stderr=subprocess.DEVNULL)
+    new = "openssl req -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 -subj /CN=redis"
+    shell(f"{new} -x509 -keyout 0.key -out 0.pem")
+    # Without extensions, older versions of OpenSSL make a version 1 certificate.
+    shell(f"{new} -keyout 1.key | openssl x509 -req -CA 0.pem -CAkey 0.key -out 1.pem")
+    pins = [shell(f"openssl x509 -in {n}.pem -noout -fingerprint -sha256").split("=")[1].strip() for n in (0, 1)]
+    cluster.start(1)
+    cluster.run("wait")
+    for n, port in enumerate([cluster.port + 4, cluster.port + 5]):
+        tls = ["--tls-port", port, "--tls-cert-file", f"{n}.pem", "--tls-key-file", f"{n}.key", "--tls-auth-clients", "no"]
+        cluster.spawn(f"redis-{n}", ["redis-server", "--port", 0, "--save", "", *tls], cwd=cluster.directory)
+        cluster.await_log(f"redis-{n}", "Ready to accept")
+        command = [cluster.binary, "compare", f"rediss://127.0.0.1:{port}", "--servers", cluster.addresses()]
+        for flags in ["--source-ca-cert-file", cluster.directory / "0.pem"], ["--source-cert-fingerprint", pins[1 - n]]:
+            refused = subprocess.run([*command, *flags], capture_output=True, text=True)
+            assert refused.returncode == 1 and "--source-cert-fingerprint" in refused.stderr, refused
+        run(*command, "--source-cert-fingerprint", pins[n])

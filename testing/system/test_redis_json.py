@@ -165,7 +165,7 @@ def move_documents(cluster, redis, url):
     wait_for("the snapshot", lambda: int(pontoon.call("DBSIZE")) == len(documents))
     redis.call("JSON.ARRAPPEND", "array", "$", "1e2")
     redis.call("JSON.MSET", "object", "$.new", "null", "small:1", "$", "{}")
-    tool("import", "--finish")
+    tool("import", "--finish", "--writers-stopped")
     tool("compare", url)
     check("import of a running server", pontoon)
     tool("export", "out.rdb", "--for", "redis-8.8")

@@ -1,6 +1,7 @@
 //! Command-line options for `pontoon import`, `copy`, `compare` and `export`.
 
 mod import;
+mod loss;
 mod mapping;
 mod source;
 
@@ -9,7 +10,13 @@ use std::{ffi::OsString, path::PathBuf};
 use clap::{Args, ValueEnum};
 use pontoon_cli_support::args::{ClientArgs, list_item};
 
-pub use self::{import::ImportArgs, mapping::Mapping, source::SourceArgs};
+pub(crate) use self::loss::Losses;
+pub use self::{
+    import::ImportArgs,
+    loss::Loss,
+    mapping::Mapping,
+    source::{Fingerprint, SourceArgs},
+};
 
 /// Options for `pontoon copy`.
 #[derive(Debug, Args)]
@@ -49,8 +56,8 @@ pub struct CopyArgs {
 /// Options for `pontoon compare`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Compares keys, values, key and hash field TTLs, consumer groups with their pending entries, and functions, \
-and prints one line per difference. Neither side is modified. During a live import, keys that differ are \
+Compares keys, values, key and hash field TTLs, consumer groups with their pending entries, functions and index \
+definitions, and prints one line per difference. Neither side is modified. During a live import, keys that differ are \
 rechecked once the import has caught up.
 
 For a Redis Cluster, run the command once for each shard's master.

@@ -6,6 +6,7 @@
 //! change during the recheck, no write was in flight and the difference is real. Seeing the same
 //! summaries repeatedly wouldn't prove this, because a value could toggle in step with the reads.
 
+mod indexes;
 mod summary;
 
 use std::{
@@ -136,6 +137,7 @@ fn compare_shard(
     for (database, keys) in databases {
         comparison.compare_database(database, keys)?;
     }
+    comparison.compare_indexes()?;
     comparison.compare_functions()
 }
 
@@ -287,6 +289,41 @@ impl Comparison<'_> {
             if now.position != status.position {
                 status = now;
                 moved = Instant::now();
+            }
+        }
+        Ok(())
+    }
+
+    fn compare_indexes(&mut self) -> Result<(), Failure> {
+        let is_pontoon = self.source.is_pontoon()?;
+        let is_shard = self.source.is_shard()?;
+        for database in (0..Database::COUNT.into()).filter(|database| !self.filter.skips_database(*database))
+        {
+            let target = self.filter.target(database);
+            let is_here = match self.shard.pin_of(target) {
+                Some(slot) => self.shard.slots.contains(slot),
+                None => self.shard.id() == ShardId::default(),
+            };
+            // RediSearch has indexes only in database 0, and a shard has only some of the databases.
+            let is_there = database == 0 || is_pontoon && (!is_shard || self.source.select(database).is_ok());
+            if !is_here || !is_there || self.own.select(target).is_err() {
+                continue;
+            }
+            self.source.select(database)?;
+            let source = indexes::read(self.source)?;
+            self.await_import()?;
+            let own = indexes::read(&mut self.own)?;
+            for name in source.keys().chain(own.keys()).collect::<BTreeSet<_>>() {
+                let difference = match (source.get(name), own.get(name)) {
+                    (Some(None), Some(_)) => "the source's definition can't be read",
+                    (source, own) if source == own => continue,
+                    (None, _) if is_shard => continue,
+                    (None, _) => "it exists only in Pontoon",
+                    (_, None) => "it's missing in Pontoon",
+                    _ => "the key type, prefixes or fields differ",
+                };
+                self.counts.differences += 1;
+                self.print(&format!("database {database}, index {}: {difference}", quoted(name)));
             }
         }
         Ok(())

@@ -6,7 +6,6 @@
 
 mod staging;
 mod target;
-mod timers;
 
 use std::{collections::BTreeSet, os::unix::ffi::OsStrExt, slice};
 
@@ -22,13 +21,13 @@ use pontoon_resp::{ErrorCode, Reply};
 use self::{
     staging::Staging,
     target::{Pending, Target},
-    timers::Mark,
 };
 use crate::{
     args::CopyArgs,
     reader::{Head, Reader, on_key, quoted},
     scan::Scanner,
     source::Source,
+    timers::{self, Mark},
 };
 
 /// Maximum number of existing keys, and of fired timers, to report individually.

@@ -22,7 +22,9 @@ mod cluster;
 mod commands;
 mod cutover;
 mod doubts;
+mod fence;
 mod files;
+mod finish;
 mod follow;
 mod id;
 mod input;
@@ -31,6 +33,7 @@ mod link;
 mod load;
 mod metadata;
 mod position;
+mod settings;
 mod slots;
 mod spool;
 mod values;
@@ -46,7 +49,7 @@ use std::{
 use pontoon_cli_support::{
     remote::import::{ImportState, Status},
     terminal::{failure::Failure, output::print_line},
-    url::{Url, UrlError},
+    url::UrlError,
 };
 use pontoon_kv::Limits;
 
@@ -55,12 +58,19 @@ use self::{
     cluster::{ImportClient, Shards, is_another},
     id::ImportId,
     metadata::Plan,
+    settings::Settings,
     spool::Spool,
     writer::{OnFailure, Writer},
 };
-use crate::{args::ImportArgs, filter::Filter, scan, source::Source};
+use crate::{
+    args::{ImportArgs, Loss, Losses},
+    filter::Filter,
+    scan,
+    source::Source,
+};
 
-const NOT_INCLUDED: &str = "Users, settings and cached scripts aren't imported: see docs/move-from-redis.md.";
+const NOT_INCLUDED: &str =
+    "Users, most settings and cached scripts aren't imported: see docs/move-from-redis.md.";
 const NOT_EXECUTED: &str = "The check doesn't execute commands on keys. If one fails, the import skips it with a warning, as \
      Redis does. If one exceeds a limit, the import stops until you raise the limit.";
 
@@ -73,7 +83,7 @@ pub(crate) fn replication_offset(status: &Status) -> Option<u64> {
 /// Whether a source may have a password, so it must not be reported or recorded as a file name.
 fn is_mistyped_url(source: &Path) -> bool {
     let text = source.to_string_lossy();
-    !Url::has_scheme(&text) && (text.contains('@') || text.contains(":/")) && !source.exists()
+    !Source::is_url(&text) && (text.contains('@') || text.contains(":/")) && !source.exists()
 }
 
 /// Checks, starts, resumes, finishes or aborts an import, as selected by `args`.
@@ -88,18 +98,17 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     }
     let cluster = ImportClient::new(&args.call)?;
     if args.finish {
-        let forced = args.force.then_some(&args.spool);
         return cluster
             .into_shards(false)?
             .with_import()?
-            .each(|cluster| cutover::finish(cluster, forced))
+            .each(|cluster| finish::run(cluster, &args))
             .map(drop);
     }
     if args.abort {
         return cutover::abort(&mut cluster.into_shards(false)?, &args.spool);
     }
     let filter = &Filter::new(&args.skip, &args.databases, args.skip_unsupported, args.skip_functions)?;
-    let url = args.sources.iter().filter_map(|source| source.to_str()).find(|source| Url::has_scheme(source));
+    let url = args.sources.iter().filter_map(|source| source.to_str()).find(|source| Source::is_url(source));
     let Some(url) = url else {
         if args.scan {
             return Err(Failure::new("--scan requires a running server: specify it as redis://HOST:PORT"));
@@ -109,7 +118,8 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         let shards = &mut cluster.into_shards(args.check)?;
         shards.confine(&filter.targets())?;
         let reserved = shards.each(|cluster| if args.check { Ok(()) } else { cluster.reserve(source) });
-        let result = reserved.and_then(|_| import_files(shards, &args, &args.sources, source, filter, None));
+        let result =
+            reserved.and_then(|_| import_files(shards, &args, &args.sources, source, filter, None, None));
         return result.inspect_err(|_| shards.release());
     };
     if args.sources.len() > 1 {
@@ -177,13 +187,13 @@ fn copy_remaining_users(
     args: &ImportArgs,
     source: &Source,
 ) -> Result<(), Failure> {
+    let has_users = args.scan && !args.data_only && cluster.databases.is_empty();
+    let plan = if has_users { Plan::new(source, cluster, args)? } else { None };
     if !args.spool.join(Spool::METADATA_PENDING).exists() {
-        return Ok(());
+        return plan.map_or(Ok(()), |plan| plan.check_users());
     }
     let spool = Spool::open(&args.spool)?;
-    if !args.data_only
-        && let Some(plan) = Plan::new(source, cluster, false)?
-    {
+    if let Some(plan) = plan {
         plan.copy_users(cluster)?;
     }
     spool.remove()
@@ -207,10 +217,10 @@ fn import_server(
     let needs_plan = !args.data_only
         && shards.clusters[0].databases.is_empty()
         && (open.is_none() || spool.path(Spool::METADATA_PENDING).exists());
-    let plan = if needs_plan { Plan::new(source, &mut shards.clusters[0], args.check)? } else { None };
-    match open {
+    let plan = if needs_plan { Plan::new(source, &mut shards.clusters[0], args)? } else { None };
+    let scanned = match open {
         // The file is complete once an import is open, and only that very file can continue it.
-        Some(_) if path.exists() => {}
+        Some(_) if path.exists() => None,
         Some(open) => return Err(is_another(&open)),
         None => {
             match plan {
@@ -218,13 +228,15 @@ fn import_server(
                 None => spool.delete(Spool::METADATA_PENDING)?,
             }
             let mut file = BufWriter::new(spool.create(Spool::SCAN)?);
-            scan::copy(source, filter, &mut file)?;
+            let losses = scan::copy(source, filter, &mut file)?;
             file.flush().and_then(|()| file.get_ref().sync_all()).map_err(|error| spool.failure(error))?;
+            Some((source, losses))
         }
-    }
-    import_files(shards, args, &[path], &source.to_string(), filter, plan.as_ref())
+    };
+    import_files(shards, args, &[path], &source.to_string(), filter, plan.as_ref(), scanned)
 }
 
+/// Imports files. If they are the result of a new scan, `scanned` has its source and its losses.
 fn import_files(
     shards: &mut Shards,
     args: &ImportArgs,
@@ -232,6 +244,7 @@ fn import_files(
     source: &str,
     filter: &Filter,
     plan: Option<&Plan>,
+    scanned: Option<(&Source, Losses)>,
 ) -> Result<(), Failure> {
     // A scan's commands are generated by the importer, so none of them is expected to fail.
     let on_failure = if args.scan { OnFailure::Stop } else { OnFailure::Skip };
@@ -246,12 +259,19 @@ fn import_files(
         false => ImportId::Files { fingerprint: checked.fingerprint },
     };
     let is_same = |other: &Status| ImportId::parse(&other.id) == Some(id);
+    let (server, mut losses) =
+        scanned.map_or((None, Losses::new()), |(server, losses)| (Some(server), losses));
+    let settings = Settings::read(server, &mut shards.clusters[0], args, plan)?;
+    let check_losses = || {
+        losses.extend(settings.losses(filter, &checked));
+        require_accepted(losses, &checked, args)
+    };
     if args.check {
         if !args.scan {
             check_target(shards, is_same)?;
         }
         libraries::check(&mut shards.clusters[0], &checked.final_libraries)?;
-        return report_check(&checked);
+        return check_losses().and_then(|()| report_check(&checked));
     }
     let starts = shards.each(|cluster| match prepare(cluster, args.restart, is_same)? {
         Start::At(Some(open)) if !is_same(&open) => Err(is_another(&open)),
@@ -261,6 +281,8 @@ fn import_files(
         return Ok(());
     }
     libraries::check(&mut shards.clusters[0], &checked.final_libraries)?;
+    check_losses()?;
+    settings.copy(&mut shards.clusters[0])?;
     if let Some(plan) = plan {
         plan.raise_limits(&mut shards.clusters[0])?;
     }
@@ -297,6 +319,14 @@ fn check_target(shards: &mut Shards, is_same: impl Fn(&Status) -> bool) -> Resul
         shards.each(|cluster| prepare(cluster, false, &is_same))?;
     }
     Ok(())
+}
+
+/// Fails if the data, or anything else that was `found`, has a loss that the user hasn't accepted.
+fn require_accepted(mut found: Losses, checked: &Checked, args: &ImportArgs) -> Result<(), Failure> {
+    found.extend(checked.losses());
+    let outcome = if args.check { "the import would stop" } else { "nothing was written" };
+    Loss::check(&found, &args.accept_loss, outcome)
+        .inspect_err(|_| print_line(format_args!("found {checked}")))
 }
 
 fn report_check(checked: &Checked) -> Result<(), Failure> {

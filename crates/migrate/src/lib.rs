@@ -23,6 +23,8 @@ mod reader;
 
 mod pages;
 
+mod timers;
+
 mod scan;
 
 pub mod import;

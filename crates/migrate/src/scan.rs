@@ -6,8 +6,9 @@
 
 mod indexes;
 mod streams;
+mod writes;
 
-use std::{collections::BTreeMap, io::Write, slice::Chunks};
+use std::{collections::BTreeMap, fmt::Display, io::Write, slice::Chunks};
 
 use bytes::{Bytes, BytesMut};
 use pontoon_cli_support::terminal::{
@@ -15,16 +16,19 @@ use pontoon_cli_support::terminal::{
     progress::{Progress, Unit},
 };
 use pontoon_kv::{
-    ValueType,
+    EXPIRY_STREAM, ValueType,
     rdb::{self, Input, Malformed},
 };
 use pontoon_resp::{Reply, encode_request};
 
+use self::writes::Evidence;
 use crate::{
+    args::{Loss, Losses},
     filter::{Filter, Unsupported},
     pages::{self, Part, Step},
     reader::{Head, Reader, ReportedType, Words, on_key, quoted, words},
     source::Source,
+    timers::{self, Mark},
 };
 
 /// A key is copied with `DUMP` if it has at most this many elements, or bytes in a string.
@@ -50,6 +54,7 @@ pub(crate) struct Scanner<'a> {
     progress: &'a Progress,
     /// If not set, all keys are read with ordinary commands.
     trusts_dump: bool,
+    losses: Losses,
 }
 
 struct CommandFile<'a> {
@@ -70,26 +75,29 @@ fn cannot_write(error: std::io::Error) -> Failure {
 }
 
 /// Writes commands that create the source's functions, indexes and wanted keys, like an append-only
-/// file. They may create a key twice. `out` should be buffered.
-pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Result<(), Failure> {
+/// file. They may create a key twice. `out` should be buffered. Returns what the copy lacks.
+pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Result<Losses, Failure> {
     let mut reader = Reader::of_source(source)?;
     if reader.is_shard()? {
-        let advice = "import the RDB files of all its shards together";
-        return Err(Failure::new(format_args!("{source} is part of a Redis Cluster: {advice}")));
+        return Err(Failure::new(match reader.is_pontoon()? {
+            true => {
+                format!("{source} is sharded: run its own build's `pontoon export`, and import that file")
+            }
+            false => format!(
+                "{source} is part of a Redis Cluster: import the RDB files of all its shards together"
+            ),
+        }));
     }
-    let changes = |reader: &mut Reader| -> Result<_, Failure> {
-        Ok(reader.info("persistence")?.remove("rdb_changes_since_last_save"))
-    };
+    if reader.info("replication")?.get("master_link_status").is_some_and(|link| link == "down") {
+        return Err(Failure::new(format_args!(
+            "{source} is a replica that has lost its master: scan the master"
+        )));
+    }
     let databases = reader.databases()?;
-    let changes_before = changes(&mut reader)?;
     let progress =
         Progress::new("scanning", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
-    if reader.info("keydb").is_ok_and(|fields| fields.contains_key("mvcc_depth")) {
-        progress.println(
-            "warning: a scan can't read TTLs set by KeyDB's EXPIREMEMBER, so those members will never \
-             expire",
-        );
-    }
+    let recording = timers::recording_databases(&mut reader)?;
+    let before = Evidence::read(&mut reader, filter)?;
     let mut commands = CommandFile { out, encoded: BytesMut::new() };
     let mut copied = 0;
     let mut unsupported = Unsupported::default();
@@ -97,10 +105,18 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
         commands.put([words(&["FUNCTION", "LOAD", "REPLACE"]), vec![code]].concat())?;
     }
     let mut scanner = Scanner::new(reader, &progress)?;
+    if scanner.reader.info("keydb").is_ok_and(|fields| fields.contains_key("mvcc_depth")) {
+        scanner.lose(
+            Loss::Ttls,
+            "a scan can't read TTLs set by KeyDB's EXPIREMEMBER, so those members never expire",
+        );
+    }
     indexes::copy(&mut scanner, filter, &mut commands)?;
     for database in databases.into_keys().filter(|database| !filter.skips_database(*database)) {
         scanner.reader.select(database)?;
         commands.put(words(&["SELECT", &database.to_string()]))?;
+        let mark =
+            recording.contains(&database).then(|| scanner.mark_timers(filter, database)).transpose()?;
         let mut cursor = Some("0".to_string());
         while cursor.is_some() {
             let mut keys = scanner.reader.scan(&mut cursor)?;
@@ -117,17 +133,20 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
             copy_keys(&mut scanner, &mut commands, database, found)?;
             progress.set(copied);
         }
+        if let Some(mark) = mark {
+            scanner.report_timers(mark, filter, database)?;
+        }
     }
     if !unsupported.is_empty() {
         progress.println(&format!("warning: {unsupported}"));
     }
-    if changes(&mut scanner.reader)? != changes_before {
-        progress.println(&format!(
-            "warning: {source} may have received writes during the scan, so the copy may be incomplete: \
-             check it with `pontoon compare`"
-        ));
+    if Evidence::read(&mut scanner.reader, filter)?.shows_writes_since(&before) {
+        let text =
+            "may have received writes during the scan, so the copy may be incomplete: stop all writers";
+        scanner.lose(Loss::Writes, format_args!("{source} {text}"));
     }
-    commands.out.flush().map_err(cannot_write)
+    commands.out.flush().map_err(cannot_write)?;
+    Ok(scanner.losses)
 }
 
 /// Whether the `INFO server` fields identify a product whose `DUMP` is lossless. Kvrocks 2.14, for
@@ -170,7 +189,37 @@ fn copy_keys(
 impl Scanner<'_> {
     pub(crate) fn new(mut reader: Reader, progress: &Progress) -> Result<Scanner<'_>, Failure> {
         let trusts_dump = is_known_product(reader.info("server")?.keys());
-        Ok(Scanner { reader, progress, trusts_dump })
+        Ok(Scanner { reader, progress, trusts_dump, losses: Losses::new() })
+    }
+
+    fn lose(&mut self, loss: Loss, text: impl Display) {
+        self.losses.insert(loss);
+        self.progress.println(&format!("warning: {text}"));
+    }
+
+    /// Waits for overdue timers, and returns the point after which a scan may miss their records.
+    fn mark_timers(&mut self, filter: &Filter, database: u64) -> Result<Mark, Failure> {
+        let before = Mark::at_end(&mut self.reader)?;
+        timers::await_backlog(&mut self.reader, self.progress)?;
+        if filter.skips(database, EXPIRY_STREAM.as_bytes()) {
+            Ok(before)
+        } else {
+            Mark::at_end(&mut self.reader)
+        }
+    }
+
+    fn report_timers(&mut self, mark: Mark, filter: &Filter, database: u64) -> Result<(), Failure> {
+        timers::await_backlog(&mut self.reader, self.progress)?;
+        let mut fired = 0;
+        mark.visit_later(&mut self.reader, |key| fired += u64::from(!filter.skips(database, key)))?;
+        if fired > 0 {
+            let advice = "may never fire in the cluster: `pontoon export` keeps every timer";
+            self.lose(
+                Loss::Timers,
+                format_args!("{fired} timers of database {database} fired during the scan, and {advice}"),
+            );
+        }
+        Ok(())
     }
 
     /// Emits commands that recreate the `found` keys under `names`, without expiry times. Returns

@@ -381,6 +381,7 @@ impl Remote {
 
     /// Returns the error for a failure of the socket or of TLS.
     pub fn unreachable(self, error: io::Error) -> ConnectionError {
+        const PIN: &str = "pin the certificate with --source-cert-fingerprint";
         let (without_tls, certificate) = match self {
             Remote::Pontoon => (
                 "omit --tls-ca-cert-file and unset PONTOON_CA_CERT_FILE",
@@ -405,7 +406,10 @@ impl Remote {
                 format!("the server needs a client certificate: {certificate}")
             }
             _ if self == Remote::Source && is_unknown_issuer(&error) => {
-                format!("{}: specify its CA with --source-ca-cert-file", tls::explain(&error))
+                format!("{}: specify its CA with --source-ca-cert-file, or {PIN}", tls::explain(&error))
+            }
+            (_, Some(rustls::Error::InvalidCertificate(_))) if self == Remote::Source => {
+                format!("{}. Alternatively, {PIN}", tls::explain(&error))
             }
             (_, Some(_)) => tls::explain(&error),
             (_, None) => return ConnectionError::Unreachable(error.to_string()),

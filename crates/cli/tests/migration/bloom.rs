@@ -106,7 +106,7 @@ fn a_live_import_creates_filters_with_the_defaults_of_the_source() {
         (Some("bf-error-rate 0.000000 bf-expansion-factor 0"), 0, 500, 2),
     ] {
         let url = imitate_source("INITIAL_SIZE 500 error_rate 0.001", settings, failures, commands(STREAM));
-        let importer = Importer::following(&cluster, &url, &[]);
+        let importer = Importer::following(&cluster, &url, &["--accept-loss", "bloom"]);
         wait_until("the importer warns", || importer.text().contains("warning: BF.INSERT \"full\""));
         importer.finish(&cluster);
         run(
@@ -188,9 +188,9 @@ fn the_report_warns_if_unknown_defaults_could_lose_items() {
         ("EXPANSION 2", false),
     ] {
         let checked = import(&cluster, &commands(&format!("BF.INSERT f {options} ITEMS a")), &["--check"]);
-        assert_eq!(checked.expect(0, &[]).text().contains("lose items"), warns, "{options}");
+        assert_eq!(checked.expect(warns.into(), &[]).text().contains("lose items"), warns, "{options}");
     }
-    import(&cluster, &commands("BF.INSERT f NONSCALING ITEMS a"), &[])
+    import(&cluster, &commands("BF.INSERT f NONSCALING ITEMS a"), &["--accept-loss=bloom"])
         .expect(0, &["BF.INSERT \"f\"", "lose items"]);
 }
 

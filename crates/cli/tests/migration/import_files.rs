@@ -158,7 +158,8 @@ fn an_expiry_applies_to_the_next_key_despite_other_records() {
         records.extend([expiry("1"), other.clone(), key("expired")]);
         records.extend([expiry("1"), other.clone(), key("skipped"), key("kept")]);
     }
-    import(&cluster, &file("REDIS0009", &records), &["--skip", "skipped*"]).expect(0, &[]);
+    import(&cluster, &file("REDIS0009", &records), &["--skip", "skipped*", "--accept-loss=modules"])
+        .expect(0, &[]);
     for number in 0..others.len() {
         for (name, ms) in [("session", LATER), ("plain", "-1"), ("expired", "-2"), ("kept", "-1")] {
             expect(&cluster, &[(&format!("PEXPIRETIME {name}{number}"), ms)]);
@@ -184,9 +185,11 @@ fn everything_that_the_import_drops_is_reported() {
         "40 bytes follow the end",
         "4 warnings about skipped data",
     ];
-    let checked = import(&cluster, &bytes, &["--skip", "skipped", "--check"]);
+    import(&cluster, &bytes, &["--skip", "skipped"])
+        .expect(1, &["nothing was written", "--accept-loss ttls"]);
+    let checked = import(&cluster, &bytes, &["--skip", "skipped", "--accept-loss=ttls", "--check"]);
     assert!(!checked.expect(0, &named).text().contains("everything fits"), "{}", checked.text());
-    import(&cluster, &bytes, &["--skip", "skipped"]).expect(0, &named);
+    import(&cluster, &bytes, &["--skip", "skipped", "--accept-loss=ttls"]).expect(0, &named);
     expect(&cluster, &[("SMEMBERS online", "m")]);
 }
 
@@ -355,9 +358,9 @@ fn a_failing_command_is_reported_and_skipped_as_in_redis() {
         command(&[b"FUNCTION", b"RESTORE", &payload(&[246])]),
         commands("INCR a; HSET a f v"),
     ];
-    import(&cluster, &bytes.concat(), &["--check"])
+    import(&cluster, &bytes.concat(), &["--check", "--accept-loss=functions"])
         .expect(0, &["FUNCTION \"RESTORE\" fails and is skipped: ERR Pre-GA", "doesn't execute commands"]);
-    import(&cluster, &bytes.concat(), &[])
+    import(&cluster, &bytes.concat(), &["--accept-loss=functions"])
         .expect(0, &["warning: dump.rdb, offset 51, database 0: LPUSH \"a\": WRONGTYPE", "were skipped: 6"]);
     expect(&cluster, &[("GET a", "3"), ("SET own key", "OK")]);
 }

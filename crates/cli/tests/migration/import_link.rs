@@ -17,12 +17,26 @@ use super::{
     server::{Program, Server},
     start_cluster,
 };
-use crate::support::{Cluster, Connection, Ended, Process, SetOnDrop, SingleServer, eventually, wait_until};
+use crate::support::{
+    Cluster, Connection, Ended, Process, SetOnDrop, SingleServer, eventually, text, wait_until,
+};
 
 /// A running `pontoon import`. Dropping it is a `kill -9`.
 pub(crate) struct Importer {
     process: Process,
     log: tempfile::NamedTempFile,
+    /// The client ports of the cluster.
+    ports: Vec<u16>,
+}
+
+/// Returns a field of `IMPORT STATUS` from the first server that answers.
+pub(crate) fn import_field(ports: &[u16], name: &str) -> Option<String> {
+    ports.iter().find_map(|port| {
+        let Reply::Array(fields) = Connection::open(*port).ok()?.try_call(&["IMPORT", "STATUS"])? else {
+            return None;
+        };
+        fields.into_iter().map(words).skip_while(|field| field != name).nth(1)
+    })
 }
 
 impl Importer {
@@ -30,7 +44,8 @@ impl Importer {
         let log = tempfile::NamedTempFile::new().unwrap();
         let output = || File::options().append(true).open(log.path()).unwrap();
         let mut command = command(cluster, &[&["import", url, "--timeout", "60s"], options].concat());
-        Importer { process: Process::spawn(command.stdout(output()).stderr(output())), log }
+        let ports = cluster.ids().into_iter().map(|id| cluster.port(id)).collect();
+        Importer { process: Process::spawn(command.stdout(output()).stderr(output())), log, ports }
     }
 
     /// Starts an importer, and waits until it's replicating.
@@ -51,18 +66,27 @@ impl Importer {
 
     /// Waits until the cluster has every write that this connection made to the source.
     pub(crate) fn await_writes(&self, source: &mut Connection) {
-        let has_all = eventually(|| (source.call(&["WAIT", "1", "100"]) == Reply::Integer(1)).then_some(()));
+        let info = text(&source.ask("INFO replication"));
+        let end = info.lines().find_map(|line| line.strip_prefix("master_repl_offset:")?.parse::<u64>().ok());
+        let end = end.unwrap();
+        let applied = || import_field(&self.ports, "offset")?.parse().ok();
+        let has_all = eventually(|| (applied() >= Some(end)).then_some(()));
         assert!(has_all.is_some(), "{}", self.text());
     }
 
-    fn end(mut self) -> Ended {
+    /// Kills an importer that may be about to exit by itself.
+    pub(crate) fn kill(self) {
+        self.process.kill();
+    }
+
+    pub(crate) fn end(mut self) -> Ended {
         let status = eventually(|| self.process.try_wait());
         let code = status.and_then(|status| status.code()).unwrap_or(-1);
         Ended { code, stdout: self.text(), stderr: String::new() }
     }
 
     pub(crate) fn finish(self, cluster: &Cluster) {
-        let finished = pontoon(cluster, &["import", "--finish", "--timeout", "60s"]);
+        let finished = pontoon(cluster, &["import", "--finish", "--writers-stopped", "--timeout", "60s"]);
         assert_eq!(finished.code, 0, "{}\n{}", finished.text(), self.text());
         self.end().expect(0, &["the cluster has every write"]);
     }
@@ -97,6 +121,7 @@ fn follows_all_commands(program: Program, own: &[&str]) {
     run(connection, "SET flushed 1; ACL SETUSER mover on >secret +psync +replconf +ping +info");
     let importer = Importer::following(&cluster, &source.url().replace("//", "//mover:secret@"), &[]);
     // Until Redis has noticed the end of its snapshot, `FLUSHALL` would close the link.
+    run(connection, "INCR flushed");
     importer.await_writes(connection);
     run(connection, "FLUSHALL");
     connection.call(&["FUNCTION", "LOAD", LIBRARY]);
@@ -176,7 +201,8 @@ fn leases_do_not_expire_while_the_importer_lags() {
         ),
     );
     wait_until("the key expires", || connection.call(&["EXISTS", "short"]) == Reply::Integer(0));
-    pontoon(&cluster, &["import", "--finish", "--timeout", "1s"]).expect(1, &["rerun the import command"]);
+    pontoon(&cluster, &["import", "--finish", "--fence", "--timeout", "1s"])
+        .expect(1, &["rerun the import command"]);
     Importer::following(&cluster, &source.url(), &[]).finish(&cluster);
     expect(&cluster, &[("GET lease", "2"), ("HGET h f", "v"), ("SET short 1 NX PX 1", "OK")]);
     wait_until("the key expires", || cluster.connect(1).call(&["DBSIZE"]) == Reply::Integer(2));
@@ -318,7 +344,9 @@ fn cutover_is_refused_while_the_source_is_taking_writes() {
     importer.await_writes(connection);
     for command in ["INCR", "DEL"] {
         thread::scope(|scope| {
-            let finish = scope.spawn(|| pontoon(&cluster, &["import", "--finish", "--timeout", "60s"]));
+            let finish = scope.spawn(|| {
+                pontoon(&cluster, &["import", "--finish", "--writers-stopped", "--timeout", "60s"])
+            });
             while !finish.is_finished() {
                 run(connection, &format!("{command} {}; WAIT 9 10", keys.next().unwrap()));
             }

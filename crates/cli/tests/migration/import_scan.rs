@@ -83,7 +83,9 @@ fn the_passwords_and_settings_of_the_target_are_kept() {
 fn a_cluster_with_its_own_users_gets_only_the_data() {
     let source = cluster_with(&format!("SET key 1; CONFIG SET sessions-max 50; {USERS}"));
     let target = cluster_with("ACL SETUSER shop on >other");
-    scan(&target, &url("", &source), &[]).expect(0, &["aren't copied", "users of its own, such as \"shop\""]);
+    scan(&target, &url("", &source), &[]).expect(1, &["--accept-loss users"]);
+    scan(&target, &url("", &source), &["--accept-loss=users"])
+        .expect(0, &["aren't copied", "users of its own, such as \"shop\""]);
     expect(
         &target,
         &[
@@ -103,7 +105,8 @@ fn users_that_cannot_be_read_stop_the_import_before_it_writes() {
     let url = &url("mover:secret@", &source);
     scan(&target, url, &[]).expect(1, &["wrote nothing", "+acl|list", "--data-only"]);
     expect(&target, &[("DBSIZE", "0")]);
-    scan(&target, url, &["--data-only"]).expect(0, &["Users, settings and cached scripts aren't imported"]);
+    scan(&target, url, &["--data-only"])
+        .expect(0, &["Users, most settings and cached scripts aren't imported"]);
     expect(&target, &[("GET key", "1"), ("ACL USERS", "default")]);
 }
 
@@ -127,7 +130,7 @@ fn a_rerun_copies_what_an_interrupted_import_has_left_and_nothing_else() {
     assert_eq!(source.connect(1).ask("ACL LIST"), target.connect(1).ask("ACL LIST"));
 
     expect(&target, &[("ACL DELUSER shop", "1")]);
-    import("").expect(0, &["has already finished"]);
+    import("").expect(1, &["has already finished", "missing or different in this cluster: \"shop\""]);
     assert_eq!(target.connect(1).ask("ACL GETUSER shop"), Reply::Nil);
 }
 
@@ -135,7 +138,7 @@ fn a_rerun_copies_what_an_interrupted_import_has_left_and_nothing_else() {
 fn a_sharded_source_is_refused() {
     let mut source = Cluster::start_some(1, 2, &[]);
     source.split(1, 8192, &[2]);
-    scan(&start_cluster(), &url("", &source), &[]).expect(1, &["RDB files of all its shards"]);
+    scan(&start_cluster(), &url("", &source), &[]).expect(1, &["`pontoon export`"]);
 }
 
 #[test]

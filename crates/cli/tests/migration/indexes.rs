@@ -11,6 +11,8 @@ use crate::support::Cluster;
 /// Saved by RediSearch 2.10.5 after the commands in `files/redisearch.txt`.
 const SAVED: &[u8] = include_bytes!("files/redisearch-2.10.5.rdb");
 
+const ACCEPT: &str = "--accept-loss=indexes,synonyms,modules";
+
 /// Returns the commands that an export prints, sorted.
 fn exported(cluster: &Cluster) -> Vec<String> {
     let ended = pontoon(cluster, &["export", "out.rdb", "--for", "redis-8.8"]);
@@ -29,8 +31,9 @@ fn exported(cluster: &Cluster) -> Vec<String> {
 fn indexes_are_migrated_by_snapshot_scan_and_export() {
     let [imported, other] = [start_cluster(), start_cluster()];
     let report = ["FT.CREATE \"odd\" is skipped", "FILTER", "FT.SYNUPDATE \"syn\" is skipped", "4 indexes"];
-    import(&imported, SAVED, &["--check"]).expect(0, &report).expect(0, &["the rest fits"]);
-    import(&imported, SAVED, &[]).expect(0, &report);
+    import(&imported, SAVED, &[]).expect(1, &["--accept-loss synonyms,indexes,modules"]);
+    import(&imported, SAVED, &["--check", ACCEPT]).expect(0, &report).expect(0, &["the rest fits"]);
+    import(&imported, SAVED, &[ACCEPT]).expect(0, &report);
     let queries =
         [("FT.SEARCH full @tags:{Y} NOCONTENT", "1 a:1"), ("FT.SEARCH docs @t:{x\\,y} NOCONTENT", "1 d:1")];
     expect(&imported, &queries);
@@ -47,6 +50,15 @@ fn indexes_are_migrated_by_snapshot_scan_and_export() {
     pontoon(&other, &["import", &source, "--scan"]).expect(0, &[]);
     assert_eq!(definitions, exported(&other));
     expect(&other, &queries);
+
+    pontoon(&other, &["compare", &source]).expect(0, &[]);
+    run(
+        &mut other.connect(1),
+        "FT.DROPINDEX docs; FT.ALTER full SCHEMA ADD more TAG; FT.CREATE own SCHEMA t TAG",
+    );
+    let differences =
+        ["\"docs\": it's missing", "\"full\": the key type, prefixes or fields", "\"own\": it exists only"];
+    pontoon(&other, &["compare", &source]).expect(1, &differences);
 }
 
 #[test]
@@ -58,8 +70,8 @@ fn index_changes_are_replicated() {
          _FT.ALIASUPDATE c a; FT._ALIASADDIFNX d a; FT._ALIASDELIFX d; FT._DROPINDEXIFX b _FORCEKEEPDOCS; \
          FT._CREATEIFNX shapes SCHEMA s GEOSHAPE; FT._ALIASADDIFNX it's a",
     );
-    import(&cluster, &bytes, &["--check"]).expect(0, &["GEOSHAPE", " 1 warnings"]);
-    import(&cluster, &bytes, &[]).expect(0, &["were skipped: 1."]);
+    import(&cluster, &bytes, &["--check", ACCEPT]).expect(0, &["GEOSHAPE", " 1 warnings"]);
+    import(&cluster, &bytes, &[ACCEPT]).expect(0, &["were skipped: 1."]);
     expect(&cluster, &[("FT._LIST", "a"), ("FT.SEARCH c @u:{y} NOCONTENT", "1 key")]);
     assert_eq!(exported(&cluster)[..2], [r#"FT.ALIASADD "it\'s" a"#, "FT.ALIASADD c a"]);
 }
@@ -74,7 +86,8 @@ fn indexes_in_an_unknown_encoding_are_reported() {
     for other in [24, 99] {
         records[version] = other;
         let bytes = file("REDIS0014", std::slice::from_ref(&records));
-        import(&cluster, &bytes, &["--check"]).expect(0, &["unknown encoding", "the rest fits: 2 keys"]);
+        import(&cluster, &bytes, &["--check", ACCEPT])
+            .expect(0, &["unknown encoding", "the rest fits: 2 keys"]);
     }
 }
 
@@ -91,9 +104,9 @@ fn a_document_with_too_many_terms_is_reported_and_imported() {
     let report =
         ["\"large\" will be stored, but left out of index \"plain\": More than 65536", "the rest fits"];
     for bytes in [&snapshot, &log] {
-        let ended = import(&cluster, bytes, &["--check"]);
+        let ended = import(&cluster, bytes, &["--check", ACCEPT]);
         assert!(!ended.expect(0, &report).text().contains("harmless"));
     }
-    import(&cluster, &log, &[]).expect(0, &report[..1]);
+    import(&cluster, &log, &[ACCEPT]).expect(0, &report[..1]);
     expect(&cluster, &[("HINCRBY large views 1", "1"), ("FT.SEARCH plain * NOCONTENT", "1 harmless")]);
 }

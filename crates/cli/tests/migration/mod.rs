@@ -5,6 +5,7 @@
 mod bloom;
 mod compare;
 mod copy;
+mod cutover;
 mod data;
 mod encode;
 mod export;
@@ -13,6 +14,7 @@ mod import_files;
 mod import_link;
 mod import_scan;
 mod indexes;
+mod losses;
 mod modules;
 mod round_trip;
 mod server;

@@ -104,7 +104,8 @@ fn skip_unsupported_warns_that_keepttl_can_lose_a_ttl() {
     let warning = "lost that key's TTL";
     for command in ["SET f 1 KEEPTTL", "MSETEX 1 f 1 KEEPTTL"] {
         let bytes = commands(&format!("CF.ADD f 1; PEXPIREAT f {LATER}; {command}"));
-        import(&cluster, &bytes, &["--skip-unsupported", "--check"]).expect(0, &[warning]);
+        import(&cluster, &bytes, &["--skip-unsupported", "--check"])
+            .expect(1, &[warning, "--accept-loss ttls"]);
     }
     for (command, option) in [("SET f 1 KEEPTTL", "--skip=other"), ("SET f keepttl", "--skip-unsupported")] {
         let checked = import(&cluster, &commands(command), &[option, "--check"]);

@@ -71,3 +71,19 @@ fn a_copy_fails_only_if_it_misses_a_matching_timer() {
         pontoon(&target, &["copy", &url, "--match", pattern]).expect(code, &[text]);
     }
 }
+
+#[test]
+fn a_scan_keeps_the_timers_that_are_due() {
+    let target = recording();
+    let source = with_backlog();
+    pontoon(&target, &["import", &format!("redis://{}", source.address(1)), "--scan"]).expect(0, &[]);
+    assert_all_fire(&target);
+}
+
+#[test]
+fn a_scan_that_misses_timers_stops() {
+    let source = with_backlog();
+    let url = format!("redis://{}", source.address(1));
+    pontoon(&recording(), &["import", &url, "--scan", "--skip", "__expired__"])
+        .expect(1, &["--accept-loss timers"]);
+}

@@ -107,6 +107,12 @@ impl Process {
         self.try_wait().expect("the process has exited")
     }
 
+    /// Kills a process that may have exited by itself, which dropping it doesn't allow.
+    pub fn kill(mut self) {
+        self.child.kill().unwrap();
+        self.wait();
+    }
+
     /// Waits for a crash that the test has provoked.
     pub fn await_abort(mut self) {
         let status = eventually(|| self.child.try_wait().unwrap()).expect("the process ends");

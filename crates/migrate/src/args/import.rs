@@ -5,7 +5,7 @@ use std::{ffi::OsString, path::PathBuf};
 use clap::Args;
 use pontoon_cli_support::args::{CallArgs, list_item};
 
-use super::{Mapping, SourceArgs};
+use super::{Loss, Mapping, SourceArgs};
 
 /// Options for `pontoon import`.
 #[derive(Debug, Args)]
@@ -20,10 +20,12 @@ Examples:
   pontoon import shard-*.rdb            the shards of a Redis Cluster
   pontoon import appendonlydir
   pontoon import redis://old:6379       copy the data, then follow all writes
-  pontoon import --finish               in another terminal, after stopping writes to old:6379")]
+  pontoon import redis+sentinel://s1,s2/mymaster
+  pontoon import --finish --fence       in another terminal: stop writes to the source, and cut over")]
 pub struct ImportArgs {
-    /// RDB files, an append-only file or its directory, or redis://HOST:PORT (rediss:// for TLS)
-    #[arg(value_name = "SOURCE", required_unless_present = "end", conflicts_with = "end")]
+    /// RDB files, an append-only file or its directory, redis://HOST:PORT, or
+    /// redis+sentinel://HOST:PORT,.../MASTER (rediss for TLS)
+    #[arg(value_name = "SOURCE", required_unless_present = "end", conflicts_with = "abort")]
     pub sources: Vec<PathBuf>,
     /// Dry run: count the keys and report anything that is unsupported or over a limit
     #[arg(long, conflicts_with_all = ["end", "restart"])]
@@ -42,6 +44,15 @@ pub struct ImportArgs {
     /// With --databases, don't add the source's function libraries to the cluster
     #[arg(long, requires = "databases")]
     pub skip_functions: bool,
+    /// Go on although the import loses data of these kinds
+    #[arg(
+        long,
+        value_name = "KIND,...",
+        value_delimiter = ',',
+        conflicts_with = "end",
+        hide_possible_values = true
+    )]
+    pub accept_loss: Vec<Loss>,
     /// Copy key by key, for a source that doesn't allow replicas. Stop all writes to it first
     #[arg(long, conflicts_with = "end")]
     pub scan: bool,
@@ -54,10 +65,26 @@ pub struct ImportArgs {
     /// Abort the import in progress and start over
     #[arg(long, conflicts_with = "end")]
     pub restart: bool,
-    /// Cut over: wait for the importer to apply the last writes, then enable client writes and key
-    /// expiry
+    /// Cut over: verify that the source refuses writes, wait for the importer to apply the last
+    /// ones, then enable client writes and key expiry
     #[arg(long, group = "end")]
     pub finish: bool,
+    /// With --finish, first make the source and its replicas refuse all writes
+    #[arg(long, requires = "finish", conflicts_with_all = ["abort", "force", "writers_stopped"])]
+    pub fence: bool,
+    /// Like --fence, but only for these Redis users, who must be the only writers of the imported
+    /// data
+    #[arg(
+        long,
+        value_name = "USER,...",
+        value_delimiter = ',',
+        requires = "finish",
+        conflicts_with_all = ["abort", "force", "writers_stopped"]
+    )]
+    pub fence_users: Vec<String>,
+    /// Finish without a fence, because you have stopped all writers yourself
+    #[arg(long, requires = "finish", conflicts_with_all = ["abort", "force"])]
+    pub writers_stopped: bool,
     /// Finish without the importer when the source is gone. Its most recent writes may be lost
     #[arg(long, requires = "finish", conflicts_with_all = ["sources", "abort"])]
     pub force: bool,

@@ -7,7 +7,7 @@ mod fit;
 mod indexes;
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     fmt,
     ops::Range,
     path::{Path, PathBuf},
@@ -20,7 +20,7 @@ use pontoon_cli_support::terminal::{
     progress::{Progress, Unit},
 };
 use pontoon_kv::{
-    Database, LimitExceeded, Limits, ValueType,
+    Database, EXPIRY_STREAM, LimitExceeded, Limits, ValueType,
     rdb::{self, CRC64, Input, ModuleData, Record, Version},
     registry::{self, CommandTree},
 };
@@ -38,6 +38,7 @@ use super::{
     writer::{OnFailure, Operation, shown},
 };
 use crate::{
+    args::{Loss, Losses},
     filter::Unsupported,
     reader::{Libraries, quoted},
 };
@@ -88,13 +89,20 @@ pub(crate) struct Checked {
     unsupported: Unsupported,
     doubts: Doubts,
     /// Number of warnings about data that the import leaves out.
-    losses: u64,
+    omissions: u64,
+    losses: Losses,
+    /// The source databases that have a stream of expired keys.
+    pub(crate) expiry_streams: BTreeSet<u64>,
 }
 
 impl Checked {
     /// Whether the import keeps all data other than the excluded keys and databases.
     pub(crate) fn is_complete(&self) -> bool {
-        self.losses == 0 && self.unsupported.is_empty()
+        self.omissions == 0 && self.unsupported.is_empty()
+    }
+
+    pub(crate) fn losses(&self) -> impl Iterator<Item = Loss> {
+        self.losses.iter().copied().chain(self.doubts.losses())
     }
 }
 
@@ -267,7 +275,9 @@ impl Checker<'_> {
             // RediSearch writes these even when it has no indexes or dictionaries.
             (INDEX_DEFINITIONS | "scdtype00", None) => {}
             (INDEX_DEFINITIONS, _) => snapshot.indexes = self.indexes(input),
-            (name, _) => self.lose(format_args!("the auxiliary data of module {name} is skipped")),
+            (name, _) => {
+                self.lose(Loss::Modules, format_args!("the auxiliary data of module {name} is skipped"))
+            }
         }
     }
 
@@ -284,14 +294,15 @@ impl Checker<'_> {
                 self.place.key = snapshot.last_key.take();
                 if self.place.key.is_some() {
                     self.lose(
+                        Loss::Ttls,
                         "TTLs set by KeyDB's EXPIREMEMBER are skipped, so these members will never expire",
                     );
                 }
             }
             _ if NOTES.split(' ').any(|note| note.as_bytes() == name) => {}
             _ if self.fields.len() >= NAMED_FIELDS_MAX || !self.fields.insert(name.to_vec()) => {}
-            b"lua" => self.lose("cached scripts are skipped: clients must reload them"),
-            _ => self.lose(format_args!("the auxiliary field {} is unknown and is skipped", quoted(name))),
+            b"lua" => self.omit("cached scripts are skipped: clients must reload them"),
+            _ => self.omit(format_args!("the auxiliary field {} is unknown and is skipped", quoted(name))),
         }
     }
 
@@ -307,7 +318,7 @@ impl Checker<'_> {
                 return Err(Fault::Unfit("a second RDB file follows: pass each file separately".into()));
             }
             _ => {
-                self.lose(format_args!(
+                self.omit(format_args!(
                     "{len} bytes follow the end of the snapshot and are skipped as in Redis"
                 ));
                 input.len
@@ -338,6 +349,9 @@ impl Checker<'_> {
         if self.filter.skips(database, &key) {
             self.checked.skipped += 1;
             return Ok(());
+        }
+        if key == EXPIRY_STREAM && value.measure.value_type == Some(ValueType::Stream) {
+            self.checked.expiry_streams.insert(database);
         }
         let database = self.filter.target(database);
         let measure = &value.measure;
@@ -489,8 +503,10 @@ impl Checker<'_> {
         let Err(error) = self.dry_run.execute(0, words) else { return };
         let name = shown(&words[..2]);
         match self.checked.on_failure {
-            OnFailure::Skip => self.lose(format_args!("{name} fails and is skipped: {error}")),
-            OnFailure::Stop => {
+            OnFailure::Skip => {
+                self.lose(Loss::Functions, format_args!("{name} fails and is skipped: {error}"))
+            }
+            OnFailure::Stop | OnFailure::OfferLoss => {
                 self.refuse(format_args!("{name} fails: {error}. Delete the library in the source"))
             }
         }
@@ -526,10 +542,16 @@ impl Checker<'_> {
         self.progress.println(&format!("warning: {}: {text}", self.place));
     }
 
-    /// Warns about data that the import leaves out.
-    fn lose(&mut self, text: impl fmt::Display) {
-        self.checked.losses += 1;
+    /// Warns about data that the import leaves out, but that no application depends on.
+    fn omit(&mut self, text: impl fmt::Display) {
+        self.checked.omissions += 1;
         self.warn(text);
+    }
+
+    /// Warns about data that the import leaves out only with `--accept-loss`.
+    fn lose(&mut self, loss: Loss, text: impl fmt::Display) {
+        self.checked.losses.insert(loss);
+        self.omit(text);
     }
 
     /// Counts a key or command that `--skip-unsupported` leaves out, and names the first of a kind.
@@ -598,7 +620,7 @@ impl fmt::Display for Checked {
             (self.indexes, "indexes"),
             (self.commands, "commands"),
             (self.skipped, "keys skipped"),
-            (self.losses, "warnings about skipped data"),
+            (self.omissions, "warnings about skipped data"),
         ];
         let others = others
             .iter()

@@ -1,10 +1,10 @@
 //! Ends an import with `--finish` or `--abort`.
 //!
-//! Only the running importer has the spool and the source credentials, so `--finish` signals it
-//! through the cluster and waits for it to complete the cutover.
+//! Only the running importer has the spool, so `--finish` signals it through the cluster and waits
+//! for it to complete the cutover.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     thread,
     time::{Duration, Instant},
 };
@@ -26,36 +26,35 @@ use super::{
     spool::{Cursor, Spool, SpoolReader},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Finishes the import. With `--force`, `forced` is the spool directory and the importer is
-/// bypassed.
-pub(crate) fn finish(cluster: &mut ImportClient, forced: Option<&PathBuf>) -> Result<(), Failure> {
-    let first = cluster.status()?.filter(|last| last.state != ImportState::Aborted).ok_or_else(none_open)?;
-    let at = Position::parse(&first.position).unwrap_or(Position::START);
-    if first.is_open() && (at.section != Position::STREAM || forced.is_some() && at.done > 0) {
-        return Err(Failure::new(format_args!(
-            "the import of {} is still loading data: wait, or restart the importer if it has stopped",
-            first.source
-        )));
+/// Returns the last import, if it has finished or is following its source.
+pub(super) fn finishable(cluster: &mut ImportClient) -> Result<Status, Failure> {
+    let last = cluster.status()?.filter(|last| last.state != ImportState::Aborted).ok_or_else(none_open)?;
+    if last.is_open() && Position::parse(&last.position).is_none_or(|at| at.section != Position::STREAM) {
+        return Err(still_loading(&last));
     }
-    if let Some(spool) = forced.filter(|_| first.is_open()) {
-        check_spool(spool, at)?;
-        // Taking the import over stops an importer that still runs, perhaps inside a transaction.
-        let own = cluster.begin(&first.id, &first.source, false)?;
-        if Position::parse(&own.position).is_none_or(|at| at.done > 0) {
-            return Err(Failure::new("the importer was still writing: rerun the import command"));
-        }
-        finish_now(cluster, own.epoch)?;
-        print_line(format_args!("writes to {} after the offset {} are missing", own.source, own.offset));
-    } else {
-        await_importer(cluster, &first.id)?;
+    Ok(last)
+}
+
+fn still_loading(open: &Status) -> Failure {
+    Failure::new(format_args!(
+        "the import of {} is still loading data: wait, or restart the importer if it has stopped",
+        open.source
+    ))
+}
+
+/// Finishes the import without the importer.
+pub(super) fn force(cluster: &mut ImportClient, open: &Status, spool: &Path) -> Result<(), Failure> {
+    let at = Position::parse(&open.position).filter(|at| at.done == 0).ok_or_else(|| still_loading(open))?;
+    check_spool(spool, at)?;
+    // Taking the import over stops an importer that still runs, perhaps inside a transaction.
+    let own = cluster.begin(&open.id, &open.source, false)?;
+    if Position::parse(&own.position).is_none_or(|at| at.done > 0) {
+        return Err(Failure::new("the importer was still writing: rerun the import command"));
     }
-    print_line(format_args!(
-        "the import of {} has finished: key expiry is enabled and clients can write to {}",
-        first.source,
-        first.target()
-    ));
+    finish_now(cluster, own.epoch)?;
+    print_line(format_args!("writes to {} after the offset {} are missing", own.source, own.offset));
     Ok(())
 }
 
@@ -89,7 +88,7 @@ fn check_spool(directory: &Path, at: Position) -> Result<(), Failure> {
 
 /// Requests the cutover and waits for it, repeating the request if a new importer takes over. Times
 /// out if there is no progress.
-fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
+pub(super) fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
     let _progress = Progress::new("finishing", None, Unit::Share);
     let mut asked = None;
     let mut operations = 0;

@@ -6,6 +6,7 @@ use std::{
 };
 
 use super::writer::{Operation, shown};
+use crate::args::Loss;
 
 /// Something that a command's effect depends on, but that the importer can't be sure of.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,6 +23,13 @@ pub(crate) enum Doubt {
 pub(crate) struct Doubts(BTreeMap<Doubt, String>);
 
 impl Doubts {
+    pub(crate) fn losses(&self) -> impl Iterator<Item = Loss> {
+        self.0.keys().map(|doubt| match doubt {
+            Doubt::BloomDefaults => Loss::Bloom,
+            Doubt::SkippedTtl => Loss::Ttls,
+        })
+    }
+
     /// Notes an operation's doubt, and returns a warning if it's the first of its kind.
     pub(crate) fn add(&mut self, operation: &Operation) -> Option<&str> {
         let Entry::Vacant(entry) = self.0.entry(operation.doubt?) else { return None };

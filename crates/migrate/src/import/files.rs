@@ -23,7 +23,16 @@ fn shard(path: &Path) -> Result<Shard, String> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let missing = |error| format!("{error}. Specify a file, a directory, or a server as redis://HOST:PORT");
     let manifest = if path.metadata().map_err(missing)?.is_dir() {
-        let manifest = find_manifest(path).or_else(|| find_manifest(&path.join("appendonlydir")));
+        // Redis leaves the subdirectory behind after `appendonly no`.
+        let nested = find_manifest(&path.join("appendonlydir"));
+        if let Some(snapshot) = nested.as_ref().and_then(|_| files_ending_in(path, "rdb").next()) {
+            return Err(format!(
+                "the directory has both appendonlydir and {}, and either may be out of date: specify \
+                 appendonlydir if Redis ran with `appendonly yes`, and the RDB file otherwise",
+                snapshot.file_name().unwrap_or_default().display()
+            ));
+        }
+        let manifest = find_manifest(path).or(nested);
         manifest.ok_or("the directory must contain exactly one AOF manifest: specify an RDB file instead")?
     } else if name.ends_with(".manifest") {
         path.to_path_buf()
@@ -39,12 +48,16 @@ fn shard(path: &Path) -> Result<Shard, String> {
 }
 
 fn find_manifest(directory: &Path) -> Option<PathBuf> {
-    let paths = fs::read_dir(directory).ok()?.flatten().map(|entry| entry.path());
-    // macOS keeps the attributes of a copied file in `._NAME`.
-    let is_manifest = |name: &str| name.ends_with(".manifest") && !name.starts_with("._");
-    let mut manifests =
-        paths.filter(|path| is_manifest(&path.file_name().unwrap_or_default().to_string_lossy()));
+    let mut manifests = files_ending_in(directory, "manifest");
     manifests.next().filter(|_| manifests.next().is_none())
+}
+
+fn files_ending_in(directory: &Path, extension: &'static str) -> impl Iterator<Item = PathBuf> + use<> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths
+        .filter(move |path| path.extension().is_some_and(|own| own == extension))
+        // macOS keeps the attributes of a copied file in `._NAME`.
+        .filter(|path| !path.file_name().unwrap_or_default().to_string_lossy().starts_with("._"))
 }
 
 /// Parses lines such as `file NAME seq 1 type b`. Returns the name of the base (`b`), and then

@@ -31,11 +31,16 @@ use super::{
     link::{Link, Shared, SourceState},
     load,
     position::Position,
-    report_check,
+    report_check, require_accepted,
+    settings::Settings,
     spool::{Cursor, Spool, SpoolReader, SpoolWriter},
     writer::{OnFailure, Skipped, Writer},
 };
-use crate::{args::ImportArgs, filter::Unsupported, source::Source};
+use crate::{
+    args::{ImportArgs, Loss, Losses},
+    filter::Unsupported,
+    source::Source,
+};
 
 /// Interval for polling the import's status.
 const ROUND: Duration = Duration::from_millis(100);
@@ -44,6 +49,13 @@ const QUIET: Duration = Duration::from_millis(500);
 /// Replicated commands that can come either from a client or from key and field expiry.
 const REMOVALS: [&[u8]; 3] = [b"del", b"unlink", b"hdel"];
 
+/// The way in which the importer has stopped following one stream.
+enum End {
+    Done,
+    /// The position has been moved back to where a new master's stream branches off.
+    Rewound,
+}
+
 /// Imports from the source, resuming `open` if given.
 pub(crate) fn run(
     cluster: &mut ImportClient,
@@ -51,8 +63,22 @@ pub(crate) fn run(
     source: &Source,
     spool: &Spool,
     filter: &Filter,
-    open: Option<Status>,
+    mut open: Option<Status>,
 ) -> Result<(), Failure> {
+    while let End::Rewound = follow_stream(cluster, args, source, spool, filter, open)? {
+        open = Some(cluster.status()?.filter(Status::is_open).ok_or_else(|| refusal("FENCED"))?);
+    }
+    Ok(())
+}
+
+fn follow_stream(
+    cluster: &mut ImportClient,
+    args: &ImportArgs,
+    source: &Source,
+    spool: &Spool,
+    filter: &Filter,
+    open: Option<Status>,
+) -> Result<End, Failure> {
     let filter_fingerprint = filter.fingerprint();
     let limits = cluster.limits(args.check)?;
     let (link, start, end, loaded_fingerprint) = match &open {
@@ -77,6 +103,9 @@ pub(crate) fn run(
     let spool_writer = SpoolWriter::new(spool, end)?;
     thread::scope(|scope| {
         scope.spawn(move || Link::follow(link, source, spool_writer, shared, sender));
+        if source.has_sentinels() {
+            scope.spawn(move || Link::watch_sentinel(source, shared));
+        }
         let import = || {
             let snapshot = [vec![spool.path(Spool::SNAPSHOT)]];
             let checked = loaded_fingerprint
@@ -94,14 +123,22 @@ pub(crate) fn run(
                 .transpose()?;
             if let Some(checked) = &checked {
                 libraries::check(cluster, &checked.final_libraries)?;
+                // An open import has passed this check, and can resume while its source is down.
+                if open.is_none() {
+                    let settings = Settings::read(Some(source), cluster, args, None)?;
+                    require_accepted(settings.losses(filter, checked), checked, args)?;
+                    if !args.check {
+                        settings.copy(cluster)?;
+                    }
+                }
             }
             let snapshot_fingerprint = match &checked {
-                Some(checked) if args.check => return report_check(checked),
+                Some(checked) if args.check => return report_check(checked).map(|()| End::Done),
                 Some(checked) => checked.fingerprint,
                 None => loaded_fingerprint.unwrap_or_default(),
             };
             let id = ImportId::Link(LinkId { filter_fingerprint, start, snapshot_fingerprint });
-            let mut writer = Writer::begin(cluster, id, &source.to_string(), args.restart)?;
+            let mut writer = Writer::begin(cluster, id, &source.to_string(), args.restart && open.is_none())?;
             if let Some(checked) = checked.filter(|_| writer.position().section != Position::STREAM) {
                 load::run(&checked, filter, &mut writer, &|| check_link(shared))?;
                 let database = checked.stream_database;
@@ -116,7 +153,8 @@ pub(crate) fn run(
                 print_line(format_args!("loaded {checked}"));
             }
             spool.delete(Spool::SNAPSHOT)?;
-            Follower::new(source, spool, filter, writer, shared, news)?.run()
+            writer.skips_indexes = args.accept_loss.contains(&Loss::Indexes);
+            Follower::new(source, spool, filter, &args.accept_loss, writer, shared, news)?.run()
         };
         let result = { import }();
         shared.must_stop.store(true, SeqCst);
@@ -149,6 +187,7 @@ struct Follower<'a> {
     source: &'a Source,
     spool: &'a Spool,
     filter: &'a Filter,
+    accepted: &'a [Loss],
     writer: Writer<'a>,
     shared: &'a Shared,
     news: Receiver<()>,
@@ -156,6 +195,8 @@ struct Follower<'a> {
     commands: CommandReader,
     /// The offset after the last write other than a deletion.
     last_write: u64,
+    /// The offset after the last record that may have changed the cluster.
+    last_change: u64,
     /// The stream offsets of the last quiet period. `removals` counts the deletions within it.
     quiet: Range<u64>,
     removals: u64,
@@ -171,14 +212,14 @@ impl<'a> Follower<'a> {
         source: &'a Source,
         spool: &'a Spool,
         filter: &'a Filter,
+        accepted: &'a [Loss],
         writer: Writer<'a>,
         shared: &'a Shared,
         news: Receiver<()>,
     ) -> Result<Follower<'a>, Failure> {
         let bloom_defaults = bloom::Defaults::of(source);
-        print_line(format_args!(
-            "following {source}. To cut over, stop all writes to it, and run: pontoon import --finish"
-        ));
+        let fence = if filter.mappings().is_empty() { "--fence" } else { "--fence-users USER,..." };
+        print_line(format_args!("following {source}. To cut over, run: pontoon import --finish {fence}"));
         let offset = writer.position().offset;
         let stream = SpoolReader::new(spool, offset)?;
         let commands = CommandReader::new(offset);
@@ -187,12 +228,14 @@ impl<'a> Follower<'a> {
             source,
             spool,
             filter,
+            accepted,
             writer,
             shared,
             news,
             stream,
             commands,
             last_write: 0,
+            last_change: offset,
             quiet: 0..0,
             removals: 0,
             bloom_defaults,
@@ -202,7 +245,25 @@ impl<'a> Follower<'a> {
         })
     }
 
-    fn run(mut self) -> Result<(), Failure> {
+    fn run(mut self) -> Result<End, Failure> {
+        let Err(failure) = self.follow() else { return Ok(self.report()) };
+        // A replaced master still sends pings, Sentinel's messages and other teams' writes.
+        // Only the link's own failure leaves the writer in a state that can be continued.
+        let is_of_link = self.shared.failure.get() == Some(&failure.to_string());
+        let at = self.writer.position();
+        match self.shared.fork.get() {
+            Some(fork)
+                if is_of_link && at.done == 0 && (self.last_change..=at.offset).contains(&fork.offset) =>
+            {
+                self.writer.end_record(Position { offset: fork.offset, replication_id: fork.id, ..at });
+                self.writer.flush().map(|()| End::Rewound)
+            }
+            _ => Err(failure),
+        }
+    }
+
+    /// Applies the stream until the import has finished.
+    fn follow(&mut self) -> Result<(), Failure> {
         loop {
             let status = self.round()?;
             if status.state != ImportState::Cutover {
@@ -210,7 +271,7 @@ impl<'a> Follower<'a> {
             }
             let epoch = status.epoch;
             match self.catch_up()? {
-                Ok(()) if cutover::try_finish(self.writer.cluster, epoch)? => break,
+                Ok(()) if cutover::try_finish(self.writer.cluster, epoch)? => return Ok(()),
                 Ok(()) => {}
                 Err(reason) => {
                     self.progress.println(&format!("cannot cut over: {reason}"));
@@ -218,6 +279,9 @@ impl<'a> Follower<'a> {
                 }
             }
         }
+    }
+
+    fn report(self) -> End {
         drop(self.progress);
         if !self.unsupported.is_empty() {
             print_line(&self.unsupported);
@@ -226,7 +290,7 @@ impl<'a> Follower<'a> {
             "finished: the cluster has every write made to {} so far{}\n{NOT_INCLUDED}",
             self.source, self.doubts
         ));
-        Ok(())
+        End::Done
     }
 
     /// Applies incoming writes for one [`ROUND`] and returns the import's status. Fails if another
@@ -259,7 +323,6 @@ impl<'a> Follower<'a> {
         for Skipped { text, .. } in self.writer.skipped.drain(..) {
             self.progress.println(&format!("warning: {}, {text}. The command was skipped", self.source));
         }
-        self.shared.committed.store(self.writer.position().offset, SeqCst);
         Ok(self.writer.position().offset)
     }
 
@@ -290,9 +353,14 @@ impl<'a> Follower<'a> {
                         is_imported = true;
                         if let Some(warning) = self.doubts.add(&operation) {
                             self.progress.println(warning);
+                            let found: Losses = self.doubts.losses().collect();
+                            Loss::check(&found, self.accepted, "the import has stopped before this command")?;
                         }
                         self.writer.push(operation)
                     })?;
+                    if is_imported {
+                        self.last_change = self.commands.offset();
+                    }
                     if is_imported && is_removal {
                         self.removals += u64::from(self.quiet.contains(&at.offset));
                     } else if is_imported {
@@ -332,9 +400,9 @@ impl<'a> Follower<'a> {
     /// Pings and expiring keys keep advancing the source's offset, so instead of waiting for it to
     /// settle, this samples it twice and checks for client writes in between.
     fn catch_up(&mut self) -> Result<Result<(), String>, Failure> {
-        let states = SourceState::read(self.source).and_then(|first| {
+        let states = SourceState::of_master(self.source).and_then(|first| {
             thread::sleep(QUIET);
-            Ok((first, SourceState::read(self.source)?))
+            Ok((first, SourceState::of_master(self.source)?))
         });
         let (first, last) = match states {
             Ok(states) => states,
@@ -349,8 +417,7 @@ impl<'a> Follower<'a> {
             if self.last_write > first.end.offset
                 || self.removals > last.expired.saturating_sub(first.expired)
             {
-                let advice =
-                    "stop them, for example with `CLIENT PAUSE 600000 WRITE`, and run --finish again";
+                let advice = "stop or fence every writer of the imported data, and run --finish again";
                 return Ok(Err(format!("{} is still receiving writes: {advice}", self.source)));
             }
             // A source that has restarted meanwhile counts its offsets in another stream.

@@ -17,6 +17,7 @@ use pontoon_cli_support::{
     remote::{connection::ConnectionError, import::text},
     terminal::{
         failure::Failure,
+        output::print_line,
         progress::{Progress, Unit},
     },
 };
@@ -26,13 +27,14 @@ use super::{
     position::ReplicationId,
     spool::{CHUNK_BYTES_MAX, Cursor, Spool, SpoolWriter},
 };
-use crate::source::Source;
+use crate::source::{Source, join_address};
 
 /// Replication timeout. Redis has the same default and pings its replicas every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two acknowledgments. Redis ignores one that comes right after its snapshot.
 const ACK_INTERVAL: Duration = Duration::from_millis(100);
+const SENTINEL_INTERVAL: Duration = Duration::from_millis(500);
 /// Length of the EOF marker that ends a diskless snapshot, whose size isn't known in advance.
 const MARK_BYTES: usize = 40;
 
@@ -44,13 +46,16 @@ const OTHER_WAYS: &str = "Grant the source user +psync +replconf +ping +info. If
 pub(crate) struct Shared {
     /// The replication offset written to the spool.
     pub(crate) received: AtomicU64,
-    /// The replication offset committed by the cluster. `WAIT` on the source relies on this.
-    pub(crate) committed: AtomicU64,
     /// The id of the stream. `None`: the link is down.
     id: Mutex<Option<ReplicationId>>,
     pub(crate) must_stop: AtomicBool,
     /// The permanent error that ended replication, if any.
     pub(crate) failure: OnceLock<String>,
+    /// Set before `failure` if the source's stream has branched off before the end of the spool: the
+    /// source's id, and the last offset that both have in common.
+    pub(crate) fork: OnceLock<Cursor>,
+    /// Whether Sentinel has named another master since the link was opened.
+    has_moved: AtomicBool,
 }
 
 impl Shared {
@@ -88,6 +93,10 @@ pub(crate) struct SourceState {
     pub(crate) end: Cursor,
     /// The number of keys and fields that the source has expired or evicted.
     pub(crate) expired: u64,
+    /// The end of the stream that the source followed before its last failover.
+    pub(crate) previous: Option<Cursor>,
+    /// The address of the source's master, if it's a replica.
+    master: Option<String>,
 }
 
 impl SourceState {
@@ -103,6 +112,12 @@ impl SourceState {
             reply => text(reply),
         };
         let field = |name| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
+        if field("sentinel_masters").is_some() {
+            let name = field("master0").and_then(|master| master.strip_prefix("name=")?.split(',').next());
+            let address = source.address().map_err(|error| failure(&error))?;
+            let url = format!("redis+sentinel://{address}/{}", name.unwrap_or("MASTER"));
+            return Err(failure(&format_args!("it's a Sentinel, so name the master too, as in {url}")));
+        }
         if field("cluster_enabled") == Some("1") {
             let advice = "stop all writes, save each shard with BGSAVE, and run `pontoon import` with all of these RDB files";
             return Err(failure(&format_args!("Redis Cluster can't be imported live: {advice}")));
@@ -118,9 +133,28 @@ impl SourceState {
         }
         let counters = ["expired_keys", "expired_subkeys", "expired_fields", "evicted_keys"];
         let expired = counters.into_iter().filter_map(|name| field(name)?.parse::<u64>().ok()).sum();
-        cursor.map(|end| SourceState { end, expired }).ok_or_else(|| {
+        // The field has the first offset of the new stream.
+        let previous = field("master_replid2")
+            .zip(field("second_repl_offset"))
+            .and_then(|(id, offset)| parse_cursor(id, offset))
+            .map(|next| Cursor { offset: next.offset.saturating_sub(1), ..next });
+        let master =
+            field("master_host").zip(field("master_port")).map(|(host, port)| join_address(host, port));
+        cursor.map(|end| SourceState { end, expired, previous, master }).ok_or_else(|| {
             failure(&"it doesn't support Redis replication: import an RDB file, or use --scan")
         })
+    }
+
+    /// Like [`SourceState::read`], but fails for a replica, whose offset doesn't show whether its
+    /// master has accepted more writes.
+    pub(crate) fn of_master(source: &Source) -> Result<SourceState, Failure> {
+        let state = SourceState::read(source)?;
+        match &state.master {
+            Some(master) => Err(Failure::new(format_args!(
+                "{source} is a replica of {master}: rerun the import command with its master, which resumes it"
+            ))),
+            None => Ok(state),
+        }
     }
 }
 
@@ -205,7 +239,7 @@ impl Link {
     ) {
         while !shared.must_stop.load(SeqCst) {
             let connected =
-                link.take().map_or_else(|| Link::resume(source, &mut spool), |link| Ok(Some(link)));
+                link.take().map_or_else(|| Link::resume(source, &mut spool, shared), |link| Ok(Some(link)));
             let result = connected.and_then(|link| {
                 shared.set_id(link.as_ref().map(|_| spool.end.id));
                 link.map_or(Ok(()), |link| link.copy_stream(&mut spool, shared, &news))
@@ -219,10 +253,41 @@ impl Link {
         }
     }
 
+    /// Makes the link reconnect whenever Sentinel names another master. The old one may be silent, or
+    /// may not know yet that it has been replaced.
+    pub(crate) fn watch_sentinel(source: &Source, shared: &Shared) {
+        let mut known = None;
+        while !shared.must_stop.load(SeqCst) {
+            if let Ok(master) = source.address()
+                && known.replace(master.clone()).is_some_and(|old| old != master)
+            {
+                print_line(format_args!("Sentinel has promoted {master}"));
+                shared.has_moved.store(true, SeqCst);
+            }
+            thread::sleep(SENTINEL_INTERVAL);
+        }
+    }
+
     /// Reconnects with a partial resync. Returns `None` after a transient failure.
-    fn resume(source: &Source, spool: &mut SpoolWriter) -> Result<Option<Link>, Failure> {
+    fn resume(source: &Source, spool: &mut SpoolWriter, shared: &Shared) -> Result<Option<Link>, Failure> {
+        shared.has_moved.store(false, SeqCst);
+        if let Ok(SourceState { end, previous: Some(fork), .. }) = SourceState::read(source)
+            && fork.id == spool.end.id
+            && fork.offset < spool.end.offset
+        {
+            let _ = shared.fork.set(Cursor { id: end.id, offset: fork.offset });
+            return Err(Failure::new(format_args!(
+                "cannot follow the failover of {source}, because the new master may lack writes that the \
+                 cluster has imported: start over with --restart"
+            )));
+        }
         match Link::open(source, Some(spool.end)) {
             Ok((link, Sync::Partial(id))) => {
+                if id.is_some_and(|id| id != spool.end.id) {
+                    print_line(format_args!(
+                        "{source} has failed over or restarted, and the import continues"
+                    ));
+                }
                 spool.end.id = id.unwrap_or(spool.end.id);
                 spool.append(&[]).map(|()| Some(link))
             }
@@ -268,7 +333,7 @@ impl Link {
         let mut heard = Instant::now();
         let mut acknowledged = Instant::now();
         let mut is_up = self.socket.set_read_timeout(Some(ACK_INTERVAL)).is_ok();
-        while is_up && !shared.must_stop.load(SeqCst) {
+        while is_up && !shared.must_stop.load(SeqCst) && !shared.has_moved.load(SeqCst) {
             match self.stream.fill_buf() {
                 Ok([]) => break,
                 Ok(bytes) => {
@@ -282,7 +347,9 @@ impl Link {
                 Err(error) => is_up = is_pause(&error) && heard.elapsed() < SILENCE_MAX,
             }
             if is_up && acknowledged.elapsed() >= ACK_INTERVAL {
-                is_up = self.send(&["REPLCONF", "ACK", &shared.committed.load(SeqCst).to_string()]).is_ok();
+                // The importer can't be promoted, so it never claims to have a write. Otherwise, `WAIT`
+                // would count it, and `FAILOVER` would choose it.
+                is_up = self.send(&["REPLCONF", "ACK", "0"]).is_ok();
                 acknowledged = Instant::now();
             }
         }

@@ -29,6 +29,7 @@ use pontoon_resp::{
 
 use super::{application::is_command, cluster::ImportClient};
 use crate::{
+    args::{ImportArgs, Loss},
     reader::{Reader, quoted, texts, words},
     source::Source,
 };
@@ -142,13 +143,14 @@ fn parse_user(line: &Bytes) -> Result<User, String> {
 
 impl Plan {
     /// Compares both clusters, and warns about everything that won't be copied. Returns `None` if
-    /// the source isn't Pontoon, or the target has users of its own. With `may_be_down`, a target
+    /// the source isn't Pontoon, or the target has users of its own. With `--check`, a target
     /// that doesn't answer counts as new.
     pub(super) fn new(
         source: &Source,
         cluster: &mut ImportClient,
-        may_be_down: bool,
+        args: &ImportArgs,
     ) -> Result<Option<Plan>, Failure> {
+        let may_be_down = args.check;
         let mut reader = Reader::of_source(source)?;
         if !reader.is_pontoon()? {
             return Ok(None);
@@ -164,7 +166,7 @@ impl Plan {
         };
         let skip = |reason: String| {
             print_warning(format_args!("the users and settings of {source} aren't copied, because {reason}"));
-            Ok(None)
+            Loss::check(&[Loss::Users].into(), &args.accept_loss, "nothing was written").map(|()| None)
         };
         let target = match target {
             Ok(target) => target,
@@ -237,6 +239,10 @@ impl Plan {
         Ok(plan)
     }
 
+    pub(super) fn settings(&self) -> &[(Setting, u64)] {
+        &self.settings
+    }
+
     fn raised_limits(&self) -> impl Iterator<Item = &(Setting, u64)> {
         self.settings.iter().filter(|(setting, value)| {
             DATA_LIMITS.contains(&setting.name()) && *value > Limits::DEFAULT.get(*setting)
@@ -266,6 +272,19 @@ impl Plan {
             print_line(format_args!("copied the setting {} {}", setting.name(), setting.format(*value)));
         }
         Ok(())
+    }
+
+    /// Fails if there are users left to copy.
+    pub(super) fn check_users(&self) -> Result<(), Failure> {
+        if self.users.is_empty() {
+            return Ok(());
+        }
+        let names: Vec<_> = self.users.iter().map(|user| quoted(user.name())).collect();
+        Err(Failure::new(format_args!(
+            "these users of the source are missing or different in this cluster: {}. If the import was \
+             interrupted, rerun it with its original --spool, or create them with ACL SETUSER",
+            names.join(", ")
+        )))
     }
 
     pub(super) fn copy_users(&self, cluster: &mut ImportClient) -> Result<(), Failure> {

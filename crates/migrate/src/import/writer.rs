@@ -70,6 +70,8 @@ pub(crate) enum OnFailure {
     Stop,
     /// Skip the operation, as Redis does when loading an append-only file.
     Skip,
+    /// Stop, but say that `--accept-loss indexes` would skip the operation.
+    OfferLoss,
 }
 
 /// An operation that failed and was skipped.
@@ -97,6 +99,8 @@ pub(crate) struct Writer<'c> {
     pub(crate) on_failure: OnFailure,
     /// Skipped operations, for the caller to drain and report.
     pub(crate) skipped: Vec<Skipped>,
+    /// Whether to skip an operation on an index that fails. The check of a file has reported these.
+    pub(crate) skips_indexes: bool,
     epoch: u64,
     is_confined: bool,
     /// Number of operations that the cluster has acknowledged.
@@ -145,6 +149,7 @@ impl<'c> Writer<'c> {
             cluster,
             on_failure: OnFailure::Stop,
             skipped: Vec::new(),
+            skips_indexes: true,
             epoch: status.epoch,
             is_confined: !status.databases.is_empty(),
             acknowledged: status.operations,
@@ -194,9 +199,12 @@ impl<'c> Writer<'c> {
             self.send_until(WINDOW)?;
         }
         self.position.done += 1;
-        // An unsupported index must not stop the import, because it holds no data of its own.
-        let on_failure =
-            if operation.may_fail || operation.is_on_index() { OnFailure::Skip } else { self.on_failure };
+        let on_failure = match operation.is_on_index() {
+            _ if operation.may_fail => OnFailure::Skip,
+            true if self.skips_indexes => OnFailure::Skip,
+            true => OnFailure::OfferLoss,
+            false => self.on_failure,
+        };
         self.filling.add(operation, self.position, on_failure);
         Ok(())
     }
@@ -273,6 +281,11 @@ impl<'c> Writer<'c> {
             let rest = mem::take(&mut request).split_off(1);
             request.add(Operation::new(0, Vec::new()), after, OnFailure::Stop);
             rest
+        } else if cause == Cause::Command && on_failure == OnFailure::OfferLoss {
+            return Err(Failure::new(format_args!(
+                "{}. To go on without it, run the command again with --accept-loss indexes",
+                request.describe(reason)
+            )));
         } else {
             return Err(Failure::new(format_args!(
                 "{}. {}",

@@ -7,12 +7,13 @@ use pontoon_resp::Reply;
 
 use super::{Commands, Scanner};
 use crate::{
+    args::Loss,
     filter::Filter,
     reader::{Words, array, counted, fields, is_unknown, on_key, quoted, text, texts, words},
 };
 
 const INCOMPLETE: &str =
-    "is copied without any aliases, synonyms, PHONETIC or TEMPORARY options, which FT.INFO doesn't show";
+    "is copied without any aliases, PHONETIC or TEMPORARY options, which FT.INFO doesn't show";
 const UNREADABLE: &str = "is skipped, because FT.INFO doesn't show its definition";
 
 /// Emits the commands that create each index, and warns about everything that may be missing.
@@ -21,7 +22,7 @@ pub(super) fn copy(
     filter: &Filter,
     commands: &mut dyn Commands,
 ) -> Result<(), Failure> {
-    let Scanner { reader, progress, .. } = scanner;
+    let Scanner { reader, progress, losses, .. } = scanner;
     // RediSearch lists the indexes of database 0 in every database.
     let databases = if reader.is_pontoon()? { Database::COUNT } else { 1 };
     for database in (0..u64::from(databases)).filter(|database| !filter.skips_database(*database)) {
@@ -30,6 +31,7 @@ pub(super) fn copy(
         let list = reader.try_call(words(&["FT._LIST"]))?;
         let Some(names) = texts(list.clone()) else {
             if !is_unknown(&list) {
+                losses.insert(Loss::Indexes);
                 progress.println(&format!(
                     "warning: search indexes are skipped: {}",
                     reader.unexpected("FT._LIST", &list)
@@ -41,6 +43,7 @@ pub(super) fn copy(
             let warn = |outcome| progress.println(&format!("warning: the index {} {outcome}", quoted(&name)));
             let info = reader.try_call(on_key("FT.INFO", &name, &[]))?;
             let Some(create) = create_command(&name, info.clone()) else {
+                losses.insert(Loss::Indexes);
                 warn(UNREADABLE);
                 continue;
             };
@@ -48,6 +51,14 @@ pub(super) fn copy(
             // Only Pontoon lists aliases, and it has none of the other hidden options.
             let Some(aliases) = fields(info).and_then(|mut info| texts(info.remove("aliases")?)) else {
                 warn(INCOMPLETE);
+                match reader.try_call(on_key("FT.SYNDUMP", &name, &[]))? {
+                    Reply::Array(synonyms) if synonyms.is_empty() => {}
+                    reply if is_unknown(&reply) => {}
+                    _ => {
+                        losses.insert(Loss::Synonyms);
+                        warn("has synonyms, or the source user may not run FT.SYNDUMP");
+                    }
+                }
                 continue;
             };
             aliases.iter().try_for_each(|alias| commands.put(on_key("FT.ALIASADD", alias, &[&name])))?;

@@ -10,6 +10,7 @@ use pontoon_cli_support::terminal::failure::Failure;
 
 use super::{Commands, Scanner};
 use crate::{
+    args::Loss,
     pages::{
         self, Part, Step,
         streams::{Facts, Group, Pending, StreamId},
@@ -54,7 +55,7 @@ pub(crate) fn copy(
     })?;
     let Some(facts) = outline.facts.take().filter(|_| failure.is_none()) else { return Ok(failure) };
     if facts.idempotent_ids > 0 {
-        scanner.progress.println(&format!("warning: the stream {} loses its idempotent ids", quoted(from)));
+        scanner.lose(Loss::Ids, format_args!("the stream {} loses its idempotent ids", quoted(from)));
     }
     // This creates the stream even if it has no entries and no groups.
     commands.put(on_key("XGROUP CREATE", key, &[b"", b"0", b"MKSTREAM"]))?;

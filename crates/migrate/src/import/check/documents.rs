@@ -10,6 +10,7 @@ use pontoon_kv::{
 
 use super::Checker;
 use crate::{
+    args::Loss,
     import::{
         input::{Fault, FileInput},
         values::{self, Key, Measure},
@@ -77,7 +78,10 @@ impl Checker<'_> {
             if let Some((key, reason)) = index.last_failure {
                 let key = quoted(&key);
                 let name = quoted(&index.name);
-                self.lose(format_args!("{key} will be stored, but left out of index {name}: {reason}"));
+                self.lose(
+                    Loss::Indexes,
+                    format_args!("{key} will be stored, but left out of index {name}: {reason}"),
+                );
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use super::{Checker, definitions, fit};
 use crate::{
+    args::Loss,
     import::{
         input::FileInput,
         writer::{Operation, shown},
@@ -22,7 +23,10 @@ impl Checker<'_> {
         let database = self.filter.target(0);
         let end = std::mem::replace(&mut input.offset, self.place.offset + 1);
         let indexes = definitions::read(input).unwrap_or_else(|| {
-            self.lose("search indexes in an unknown encoding are skipped: recreate them, or use --scan");
+            self.lose(
+                Loss::Indexes,
+                "search indexes in an unknown encoding are skipped: recreate them, or use --scan",
+            );
             Vec::new()
         });
         input.offset = end;
@@ -58,7 +62,8 @@ impl Checker<'_> {
             Ok(()) if is_spread => "in a sharded cluster, indexes need a pinned database".to_string(),
             Ok(()) => return true,
         };
-        self.lose(format_args!("{} is skipped: {reason}", shown(&operation.words)));
+        let loss = if operation.words[0] == "FT.SYNUPDATE" { Loss::Synonyms } else { Loss::Indexes };
+        self.lose(loss, format_args!("{} is skipped: {reason}", shown(&operation.words)));
         false
     }
 }

@@ -1,4 +1,4 @@
-//! Finds the timers that a copy may have missed.
+//! Finds the timers that a copy or a scan may have missed.
 //!
 //! A key disappears at its deadline, but reaches `__expired__` only when the source removes it. In
 //! between, no command can read it. So the copy waits for the source to record such keys, and then
@@ -26,10 +26,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const PAGE_ENTRIES: &str = "500";
 
 /// A position in the expiry stream of the source's selected database: the id of an entry.
-pub(super) struct Mark(String);
+pub(crate) struct Mark(String);
 
 /// Returns the databases in which the source may record expired keys.
-pub(super) fn recording_databases(source: &mut Reader) -> Result<BTreeSet<u64>, Failure> {
+pub(crate) fn recording_databases(source: &mut Reader) -> Result<BTreeSet<u64>, Failure> {
     if !source.info("stats")?.contains_key("unrecorded_expired_keys") {
         return Ok(BTreeSet::new());
     }
@@ -45,7 +45,7 @@ pub(super) fn recording_databases(source: &mut Reader) -> Result<BTreeSet<u64>, 
 }
 
 /// Waits until the source has recorded every timer that is due now.
-pub(super) fn await_backlog(source: &mut Reader, progress: &Progress) -> Result<(), Failure> {
+pub(crate) fn await_backlog(source: &mut Reader, progress: &Progress) -> Result<(), Failure> {
     let started = Instant::now();
     loop {
         let waited = started.elapsed();
@@ -67,14 +67,14 @@ pub(super) fn await_backlog(source: &mut Reader, progress: &Progress) -> Result<
 
 impl Mark {
     /// Marks the current end of the stream.
-    pub(super) fn at_end(source: &mut Reader) -> Result<Mark, Failure> {
+    pub(crate) fn at_end(source: &mut Reader) -> Result<Mark, Failure> {
         let last = read(source, &["XREVRANGE", EXPIRY_STREAM, "+", "-", "COUNT", "1"])?.pop();
         Ok(last.map_or_else(|| Mark("0-0".to_string()), |(mark, _)| mark))
     }
 
     /// Marks the last entry that every consumer group has read. A restored source has no consumers,
     /// so nobody will handle the later entries there.
-    pub(super) fn at_last_read(source: &mut Reader) -> Result<Mark, Failure> {
+    pub(crate) fn at_last_read(source: &mut Reader) -> Result<Mark, Failure> {
         // The reply is an error if there is no stream.
         let groups = array(source.try_call(words(&["XINFO", "GROUPS", EXPIRY_STREAM]))?).unwrap_or_default();
         let last_read = |group| StreamId::parse(fields(group)?.remove("last-delivered-id")?);
@@ -83,7 +83,7 @@ impl Mark {
 
     /// Visits the keys that have been recorded since this mark. An entry that a consumer has
     /// deleted is missing, but its timer has been handled.
-    pub(super) fn visit_later(
+    pub(crate) fn visit_later(
         mut self,
         source: &mut Reader,
         mut visit: impl FnMut(&[u8]),

@@ -1,0 +1,204 @@
+//! `pontoon import --finish`: the fence, crashes, and sources with replicas.
+
+use std::{
+    fs::{self, File},
+    process::Stdio,
+    sync::atomic::{AtomicBool, Ordering::SeqCst},
+    thread,
+    time::Duration,
+};
+
+use pontoon_resp::Reply;
+
+use super::{
+    command,
+    data::run,
+    import_files::{expect, words},
+    import_link::{Importer, import_field},
+    pontoon,
+    server::{Program, Server},
+    start_cluster,
+};
+use crate::support::{Cluster, Connection, Ended, Process, SetOnDrop, wait_until};
+
+fn finish(cluster: &Cluster, options: &[&str]) -> Ended {
+    pontoon(cluster, &[&["import", "--finish", "--timeout", "60s"], options].concat())
+}
+
+fn with_replica(program: Program) -> Option<(Server, Server)> {
+    let (master, replica) = program.start(None).zip(program.start(None))?;
+    run(&mut replica.connect(), &format!("REPLICAOF 127.0.0.1 {}", master.port));
+    await_replica(&mut master.connect());
+    Some((master, replica))
+}
+
+fn await_replica(master: &mut Connection) {
+    wait_until("the replica has all", || master.ask("WAIT 1 100") == Reply::Integer(1));
+}
+
+#[test]
+fn a_cutover_needs_a_fence_on_every_server() {
+    for program in [Program::Redis70, Program::Redis88, Program::Valkey9] {
+        let Some((master, replica)) = with_replica(program) else { continue };
+        let (cluster, redis) = (start_cluster(), &mut master.connect());
+        let importer = Importer::following(&cluster, &master.url(), &[]);
+        run(redis, "INCR n");
+        finish(&cluster, &[]).expect(1, &["isn't fenced", "Add --fence", "--writers-stopped"]);
+        run(redis, "CONFIG SET min-replicas-to-write 99");
+        finish(&cluster, &[]).expect(1, &[&format!("{} lacks", replica.port)]);
+        run(redis, "CONFIG SET min-replicas-max-lag 0; INCR n");
+        run(&mut replica.connect(), "CONFIG SET replica-read-only no");
+        finish(&cluster, &["--fence"])
+            .expect(0, &["undo: CONFIG SET min-replicas-to-write 0", "won't survive a restart"]);
+        importer.end().expect(0, &[]);
+        expect(&cluster, &[("INCR n", "3")]);
+        assert!(redis.error_of("INCR n").starts_with("NOREPLICAS"));
+        assert!(replica.connect().error_of("INCR n").starts_with("READONLY"));
+        run(&mut replica.connect(), "REPLICAOF NO ONE");
+        assert!(replica.connect().error_of("INCR n").starts_with("NOREPLICAS"));
+    }
+}
+
+#[test]
+fn a_fence_for_some_users_lets_others_write_and_is_lifted_exactly() {
+    for program in [Program::Redis70, Program::Redis88, Program::Valkey9] {
+        let Some((master, replica)) = with_replica(program) else { continue };
+        let (cluster, redis, shop) = (start_cluster(), &mut master.connect(), &mut master.connect());
+        for server in [&master, &replica] {
+            run(&mut server.connect(), "ACL SETUSER shop on >s ~* +@all -flushall -@list +rpush");
+        }
+        run(redis, "ACL SETUSER odd on (+set); SELECT 3");
+        run(shop, "AUTH shop s; SELECT 3; INCR n");
+        let importer = Importer::following(&cluster, &master.url(), &["--databases", "3:7"]);
+        finish(&cluster, &["--fence-users", "shop,typo"]).expect(1, &["has no user \"typo\""]);
+        finish(&cluster, &["--fence-users", "shop,odd"]).expect(1, &["a selector that allows writes"]);
+
+        // Another user writes to the imported database.
+        let rules = redis.ask("ACL GETUSER shop");
+        thread::scope(|scope| {
+            let finish = scope.spawn(|| finish(&cluster, &["--fence-users", "shop"]));
+            while !finish.is_finished() {
+                run(redis, "INCR overlooked; WAIT 9 10");
+            }
+            finish.join().unwrap().expect(1, &["still receiving writes", "lifted the fence"]);
+        });
+        assert_eq!(redis.ask("ACL GETUSER shop"), rules);
+        run(shop, "INCR n");
+
+        finish(&cluster, &["--fence-users", "shop"]).expect(0, &["ACL SETUSER shop -@write"]);
+        for write in ["INCR n", "RPUSH list 1", "EVAL redis.call('INCR','n') 0"] {
+            assert!(matches!(shop.call(&Vec::from_iter(write.split(' '))), Reply::Error(_)), "{write}");
+        }
+        importer.end().expect(0, &[]);
+        run(shop, "GET n");
+        run(redis, "SELECT 2; INCR visits");
+        assert!(words(replica.connect().ask("ACL DRYRUN shop INCR n")).contains("no permissions"));
+        expect(&cluster, &[("SELECT 7", "OK"), ("INCR n", "3")]);
+    }
+}
+
+#[test]
+fn the_importer_is_no_replica_for_wait_and_failover() {
+    let Some((master, replica)) = with_replica(Program::Redis88) else { return };
+    let (cluster, redis) = (start_cluster(), &mut master.connect());
+    let importer = Importer::following(&cluster, &master.url(), &[]);
+    run(redis, "INCR n");
+    importer.await_writes(redis);
+    await_replica(redis);
+    assert_eq!(redis.ask("WAIT 2 500"), Reply::Integer(1));
+    run(redis, "INCR n; FAILOVER");
+    wait_until("the replica is promoted", || replica.connect().ask("INCR n") == Reply::Integer(3));
+    wait_until("the old master follows", || words(redis.ask("INFO")).contains("master_link_status:up"));
+    finish(&cluster, &["--fence"]).expect(1, &[&format!("is a replica of 127.0.0.1:{}", replica.port)]);
+    finish(&cluster, &["--writers-stopped"]).expect(1, &["still open"]);
+    drop(importer);
+    let importer = Importer::following(&cluster, &replica.url(), &[]);
+    finish(&cluster, &["--fence"]).expect(0, &[]);
+    importer.end().expect(0, &[]);
+    expect(&cluster, &[("GET n", "3")]);
+}
+
+#[test]
+fn an_importer_that_has_writes_which_a_failover_lost_cannot_follow_it() {
+    let Some((master, replica)) = with_replica(Program::Redis88) else { return };
+    let (cluster, old) = (start_cluster(), &mut master.connect());
+    let importer = Importer::following(&cluster, &master.url(), &[]);
+    run(&mut replica.connect(), "REPLICAOF NO ONE");
+    run(old, "INCR lost");
+    importer.await_writes(old);
+    drop(importer);
+    pontoon(&cluster, &["import", &replica.url()]).expect(1, &["cannot follow the failover", "--restart"]);
+}
+
+#[test]
+fn no_crash_during_a_cutover_loses_a_write_or_leaves_both_sides_writable() {
+    let Some((master, replica)) = with_replica(Program::Redis88) else { return };
+    let mut cluster = Cluster::start(3, &[]);
+    let ports = [1, 2, 3].map(|id| cluster.port(id));
+    let steps: [&dyn Fn(&str) -> bool; 3] =
+        [&|output| output.contains("fencing"), &|output| output.matches("a restart").count() == 2, &|_| {
+            import_field(&ports, "state").is_some_and(|state| state != "open")
+        }];
+    for (has_reached, victim) in
+        steps.iter().flat_map(|step| ["importer", "leader", "finish"].map(|victim| (step, victim)))
+    {
+        let mut importer = Some(Importer::following(&cluster, &master.url(), &[]));
+        let must_stop = AtomicBool::new(false);
+        let acknowledged = thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                let (mut redis, mut acknowledged, mut has_moved) = (master.connect(), 0, false);
+                while !must_stop.load(SeqCst) {
+                    let probe = |port: &u16| Connection::open(*port).ok()?.try_call(&["SET", "probe", "1"]);
+                    has_moved |= ports.iter().filter_map(probe).any(|reply| reply == Reply::Ok);
+                    if let Reply::Integer(count) = redis.ask("INCR n") {
+                        assert!(!has_moved, "both sides are writable");
+                        acknowledged = count;
+                    }
+                    thread::sleep(Duration::from_millis(10));
+                }
+                acknowledged
+            });
+            let stop = SetOnDrop(&must_stop);
+            wait_until("the writes begin", || master.connect().ask("EXISTS n") == Reply::Integer(1));
+            let log = cluster.path("finish.log");
+            let mut first = command(&cluster, &["import", "--finish", "--fence", "--timeout", "3s"]);
+            let mut first = Process::spawn(first.stdout(File::create(&log).unwrap()).stderr(Stdio::null()));
+            let output = || fs::read_to_string(&log).unwrap();
+            wait_until("the step is reached", || has_reached(&output()) || first.try_wait().is_some());
+            match victim {
+                "importer" => importer.take().unwrap().kill(),
+                "leader" => {
+                    let leader = cluster.await_leader();
+                    cluster.kill(leader);
+                    cluster.await_leader();
+                    cluster.restart(leader);
+                }
+                _ => {}
+            }
+            if victim != "finish" {
+                wait_until("--finish ends", || first.try_wait().is_some());
+            }
+            first.kill();
+            if output().contains("lifted") {
+                assert_eq!(
+                    words(master.connect().ask("CONFIG GET *replicas-to-write")),
+                    "min-replicas-to-write 0"
+                );
+            }
+            let is_open = import_field(&ports, "state").unwrap() != "finished";
+            if importer.is_none() && is_open {
+                importer = Some(Importer::following(&cluster, &master.url(), &[]));
+            }
+            finish(&cluster, &["--fence"]).expect(0, &["has finished"]);
+            drop(stop);
+            writer.join().unwrap()
+        });
+        if let Some(importer) = importer {
+            importer.kill();
+        }
+        assert!(master.connect().error_of("INCR n").starts_with("NOREPLICAS"), "{victim}");
+        expect(&cluster, &[("GET n", &acknowledged.to_string()), ("FLUSHALL", "OK")]);
+        run(&mut replica.connect(), "CONFIG SET min-replicas-to-write 0");
+        run(&mut master.connect(), "CONFIG SET min-replicas-to-write 0; FLUSHALL");
+    }
+}

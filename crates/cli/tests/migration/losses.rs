@@ -1,0 +1,90 @@
+//! A loss that an import detects stops it, unless `--accept-loss` names it.
+
+use std::{fs, thread};
+
+use super::{
+    data::run, import_files::expect, import_link::Importer, pontoon, server::Program, start_cluster,
+};
+use crate::support::{Cluster, Connection};
+
+/// Asserts that the check and the import both stop, and both go on once the loss is accepted.
+fn needs_consent(cluster: &Cluster, import: &[&str], kind: &str) {
+    let flag = format!("--accept-loss {kind}");
+    pontoon(cluster, &[import, &["--check"]].concat()).expect(1, &["would stop", &flag]);
+    pontoon(cluster, import).expect(1, &["nothing was written", &flag]);
+    for options in [&["--check"][..], &[]] {
+        pontoon(cluster, &[import, &["--accept-loss", kind], options].concat()).expect(0, &[]);
+    }
+}
+
+#[test]
+fn writes_during_a_scan_are_a_loss() {
+    let own = start_cluster();
+    let redis = Program::Redis88.start(None);
+    for port in redis.iter().map(|redis| redis.port).chain([own.port(1)]) {
+        let (cluster, source) = (start_cluster(), &mut Connection::open(port).unwrap());
+        source.call(&["EVAL", "for i = 1, 3000 do redis.call('SET', i, i) end", "0"]);
+        let url = format!("redis://127.0.0.1:{port}");
+        thread::scope(|scope| {
+            let scan = scope.spawn(|| pontoon(&cluster, &["import", &url, "--scan"]));
+            while !scan.is_finished() {
+                run(source, "INCR n");
+            }
+            scan.join().unwrap().expect(1, &["nothing was written", "--accept-loss writes"]);
+        });
+        expect(&cluster, &[("DBSIZE", "0")]);
+        pontoon(&cluster, &["import", &url, "--scan"]).expect(0, &["imported"]);
+    }
+}
+
+#[test]
+fn the_idempotent_ids_of_a_long_stream_are_a_loss() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    let fill = "for i = 1, 1001 do redis.call('XADD', 's', 'IDMP', 'p', i, '*', 'f', i) end";
+    redis.connect().call(&["EVAL", fill, "0"]);
+    needs_consent(&start_cluster(), &["import", &redis.url(), "--scan"], "ids");
+}
+
+#[test]
+fn notifications_are_copied_only_into_an_unused_cluster() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    let url = &redis.url();
+    run(&mut redis.connect(), "CONFIG SET notify-keyspace-events Ex; SELECT 1; SET k 1");
+    let unused = start_cluster();
+    pontoon(&unused, &["import", url, "--check"]).expect(0, &[]);
+    Importer::following(&unused, url, &[]).finish(&unused);
+    expect(&unused, &[("CONFIG GET notify-keyspace-events", "notify-keyspace-events xE")]);
+
+    let used = start_cluster();
+    expect(&used, &[("SET own 1", "OK")]);
+    pontoon(&used, &["import", url, "--databases", "1"]).expect(1, &["--accept-loss notifications"]);
+    needs_consent(&used, &["import", url, "--scan", "--databases", "1"], "notifications");
+    expect(&used, &[("CONFIG SET notify-keyspace-events KEA", "OK")]);
+    pontoon(&used, &["import", url, "--scan", "--databases", "1:2"]).expect(0, &["imported"]);
+}
+
+#[test]
+fn a_target_that_does_not_record_expired_keys_is_a_loss() {
+    let source = Cluster::start(1, &["--db3-bytes-max", "1GiB", "--db3-record-expired", "yes"]);
+    run(&mut source.connect(1), "SELECT 3; SET timer 1 EX 9999; SET fired 1 PX 1");
+    source.wait_until("a timer fires", || {
+        let mut client = source.connect(1);
+        client.ask("SELECT 3");
+        client.ask("EXISTS __expired__") == pontoon_resp::Reply::Integer(1)
+    });
+    let (target, url) = (start_cluster(), format!("redis://{}", source.address(1)));
+    needs_consent(&target, &["import", &url, "--scan", "--databases", "3:4"], "timers");
+    let file = target.path("dump.rdb");
+    pontoon(&source, &["export", file.to_str().unwrap(), "--for", "redis-8.8"]).expect(0, &[]);
+    needs_consent(&target, &["import", "dump.rdb", "--databases", "3:5"], "timers");
+}
+
+#[test]
+fn a_directory_with_two_kinds_of_files_is_refused() {
+    let cluster = start_cluster();
+    fs::create_dir_all(cluster.path("redis/appendonlydir")).unwrap();
+    for file in ["redis/appendonlydir/appendonly.aof.manifest", "redis/dump.rdb"] {
+        fs::write(cluster.path(file), "").unwrap();
+    }
+    pontoon(&cluster, &["import", "redis"]).expect(1, &["both appendonlydir and dump.rdb"]);
+}
