@@ -47,7 +47,7 @@ def refuse_bad_settings():
     for command in ["archive", URL], ["backup", URL], ["restore", URL, "--data", "never"], ["history", URL]:
         assert "AWS_SECRET_ACCESS_KEY" in pontoon(*command, code=1, AWS_SECRET_ACCESS_KEY="wrong")
     assert "AWS_ENDPOINT" in pontoon("archive", URL, code=1, AWS_ENDPOINT="localhost:9000")
-    assert "AWS_ACCESS_KEY_ID contains a line break" in pontoon("archive", URL, code=1, AWS_ACCESS_KEY_ID="key\n")
+    assert "AWS_ACCESS_KEY_ID contains a line break" in pontoon("archive", URL, code=1, AWS_ACCESS_KEY_ID="key\nid")
     for command in ["archive", "s3://missing/orders"], ["backup", "s3://missing/monday"], ["restore", "s3://missing/orders", "--data", "never"]:
         assert re.search("create the bucket|that the bucket exists", pontoon(*command, code=1))
     assert not os.path.exists("never")

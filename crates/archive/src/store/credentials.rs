@@ -1,6 +1,6 @@
 //! Reads AWS credentials from the environment, and keeps them out of error messages.
 
-use std::{env, io};
+use std::env;
 
 use object_store::aws::AmazonS3Builder;
 use pontoon_cli_support::{login, terminal::output::hide_logins};
@@ -12,17 +12,13 @@ const VARIABLES: [&str; 3] = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS
 const HIDDEN_BYTES_MIN: usize = 8;
 
 /// Returns the settings in the `AWS_*` variables, without any blanks around the credentials.
-pub(super) fn builder_from_environment() -> io::Result<AmazonS3Builder> {
+pub(super) fn builder_from_environment() -> AmazonS3Builder {
     let mut builder = AmazonS3Builder::from_env();
     for (variable, value) in values() {
-        // The library would panic when it puts the value in a header.
-        if value.contains(char::is_control) {
-            return Err(io::Error::other(format!("{variable} contains a line break or control character")));
-        }
         let key = variable.to_ascii_lowercase().parse().expect("the library reads this variable");
         builder = builder.with_config(key, value);
     }
-    Ok(builder)
+    builder
 }
 
 /// Removes credentials from the text of an error. After its message, S3 repeats the request's

@@ -95,7 +95,7 @@ struct Download<'a> {
 
 impl Bucket {
     pub(super) fn new(bucket: &str, prefix: &str) -> io::Result<Bucket> {
-        Bucket::open(&credentials::builder_from_environment()?.with_bucket_name(bucket), prefix, SILENCE_MAX)
+        Bucket::open(&credentials::builder_from_environment().with_bucket_name(bucket), prefix, SILENCE_MAX)
     }
 
     fn open(builder: &AmazonS3Builder, prefix: &str, silence_max: Duration) -> io::Result<Bucket> {
