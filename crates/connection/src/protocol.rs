@@ -141,8 +141,11 @@ pub struct Greeting {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Envelope {
     /// `PROXY AGAIN ms`: the request was first sent this long ago, and may have been executed. A
-    /// blocking command's timeout and a subscription both begin at that time.
+    /// blocking command's timeout begins at that time.
     pub age: Option<Duration>,
+    /// `PROXY AGAIN +ms`: a subscription begins at that time too. Only the proxy knows whether its
+    /// client already has some of those messages. Servers that replay nothing ignore the sign.
+    pub replays: bool,
     /// `PROXY RANGE`: wraps the reply in an array, followed by the last slot that the shard owned
     /// at execution time. Errors from the server itself aren't wrapped.
     pub has_range: bool,
@@ -251,6 +254,7 @@ impl Envelope {
         let (age, rest) = Envelope::strip_age(words);
         let mut envelope = Envelope { age, ..Envelope::default() };
         if age.is_some() {
+            envelope.replays = words[2].starts_with(b"+");
             words.drain(..words.len() - rest.len());
         }
         if let [proxy, name, _, ..] = &words[..]
@@ -270,6 +274,11 @@ impl Envelope {
             words.drain(..5);
         }
         envelope
+    }
+
+    /// Returns how far back a subscription in this envelope gets messages.
+    pub fn replay_time(&self) -> Duration {
+        self.age.filter(|_| self.replays).unwrap_or_default()
     }
 
     /// Splits a request into its [age](Self::age) and the remaining words.
@@ -295,7 +304,8 @@ impl Envelope {
         let mut text = itoa::Buffer::new();
         if let Some(age) = self.age {
             out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nAGAIN\r\n");
-            encode_word(text.format(age.as_millis()).as_bytes(), out);
+            let sign = if self.replays { "+" } else { "" };
+            encode_word(format!("{sign}{}", age.as_millis()).as_bytes(), out);
         }
         if self.has_range {
             out.extend_from_slice(b"$5\r\nPROXY\r\n$5\r\nRANGE\r\n");

@@ -54,7 +54,10 @@ fn version_5_requests_are_understood() {
 
     let mut request = words("PROXY AGAIN 20 PROXY RANGE PROXY WRITE 3 5 4 INCR key");
     let (age, write) = (Some(Duration::from_millis(20)), Some((SessionId(3), Seq(5), Seq(4))));
-    assert_eq!(Envelope::open(&mut request), Envelope { age, has_range: true, is_local: false, write });
+    assert_eq!(
+        Envelope::open(&mut request),
+        Envelope { age, replays: false, has_range: true, is_local: false, write }
+    );
     assert_eq!(request, words("INCR key"));
 
     let mut request = words("PROXY AGAIN 20 PROXY LOCAL GET key");

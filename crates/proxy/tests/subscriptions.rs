@@ -64,7 +64,10 @@ fn a_failover_resends_only_the_unconfirmed_changes() {
     assert_eq!(script.reply(1, "+l"), NOTHING);
     script.lose_link(1);
     assert_eq!(script.pass(5), ["1 -> a", "a < RENEW 5 0 k"]);
-    assert_eq!(changes(script.reply(1, "+OK;+OK")), ["a < AGAIN 5 SUBSCRIBE l", "a < AGAIN 5 UNSUBSCRIBE k"]);
+    assert_eq!(
+        changes(script.reply(1, "+OK;+OK")),
+        ["a < AGAIN +5 SUBSCRIBE l", "a < AGAIN 5 UNSUBSCRIBE k"]
+    );
 }
 
 #[test]
@@ -74,14 +77,14 @@ fn a_subscription_behind_an_unsubscription_of_its_name_asks_for_no_replay() {
     answer(&mut script, "a", "+k", 5, &[]);
     script.lose_link(1);
     script.pass(5);
-    assert_eq!(changes(script.reply(1, "+OK")), ["a < SUBSCRIBE k", "a < AGAIN 5 SUBSCRIBE l"]);
+    assert_eq!(changes(script.reply(1, "+OK")), ["a < SUBSCRIBE k", "a < AGAIN +5 SUBSCRIBE l"]);
 }
 
 #[test]
 fn a_second_failover_discards_a_replay_together_with_its_confirmation() {
     let mut script = before_split();
     script.send(1, "SUBSCRIBE k");
-    for (ms, resent) in [(5, "a < AGAIN 5 SUBSCRIBE k"), (20, "b < AGAIN 25 SUBSCRIBE k")] {
+    for (ms, resent) in [(5, "a < AGAIN +5 SUBSCRIBE k"), (20, "b < AGAIN +25 SUBSCRIBE k")] {
         assert_eq!(script.reply(1, "+k;+missed"), NOTHING);
         script.lose_link(1);
         script.pass(ms);
@@ -139,7 +142,7 @@ fn a_shard_that_is_ahead_repeats_a_change_on_its_next_link() {
     script.lose_link(1);
     assert_eq!(answer(&mut script, "x", "+k", 8, &["k"]), NOTHING);
     assert_eq!(script.pass(5), ["1 -> a"]);
-    assert_eq!(changes(script.reply_from(1, "a", "+OK")), ["a < AGAIN 5 SUBSCRIBE k"]);
+    assert_eq!(changes(script.reply_from(1, "a", "+OK")), ["a < AGAIN +5 SUBSCRIBE k"]);
     assert_eq!(answer(&mut script, "a", "+k", 6, &["k"]), ["1 < +k"]);
 }
 
@@ -175,7 +178,7 @@ fn a_confirmation_reveals_a_shard_that_gets_all_changes() {
     assert_eq!(lines, ["1 -> x"]);
     assert_eq!(
         changes(script.reply_from(1, "x", "+OK")),
-        ["x < AGAIN 200 SUBSCRIBE k", "x < AGAIN 200 SUBSCRIBE l"]
+        ["x < AGAIN +200 SUBSCRIBE k", "x < AGAIN +200 SUBSCRIBE l"]
     );
     assert_eq!(answer(&mut script, "x", "+k", 8, &["k"]), ["1 < +k"]);
 }

@@ -174,9 +174,21 @@ async fn the_time_in_a_proxy_counts_toward_a_replay() {
     let mut scene = Scene::direct().await;
     scene.client = scene.server.connect_proxy().await;
     (100..=103).for_each(|index| scene.publish(index, &["a"]));
-    let reads = scene.send(&["PROXY AGAIN 10 SUBSCRIBE a"]).await;
+    let reads = scene.send(&["PROXY AGAIN +10 SUBSCRIBE a"]).await;
     scene.answer_without_log(reads, [delayed(102, 103)]);
     scene.expect(&["subscribe a :1", "message a 102", "message a 103"]).await;
+}
+
+#[tokio::test]
+async fn a_retry_gets_no_replay_unless_the_proxy_asks_for_it() {
+    let mut scene = Scene::direct().await;
+    scene.client = scene.server.connect_proxy().await;
+    (100..=103).for_each(|index| scene.publish(index, &["a"]));
+    let reads = scene.send(&["PROXY AGAIN 10 SUBSCRIBE a"]).await;
+    scene.answer_without_log(reads, [delayed(103, 103)]);
+    scene.expect(&["subscribe a :1"]).await;
+    scene.client.send("PING\r\n").await;
+    scene.expect(&["pong"]).await;
 }
 
 #[tokio::test]

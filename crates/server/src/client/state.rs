@@ -61,8 +61,8 @@ pub(crate) struct ConnectionState {
     /// Whether a proxy sends its heartbeats on this connection.
     pub(crate) is_router: bool,
     pub(crate) command: &'static Spec,
-    /// How long a proxy has had the server command that is being started.
-    pub(crate) request_age: Duration,
+    /// How far back the current request gets messages, if a proxy has delayed that subscription.
+    pub(crate) replay_time: Duration,
     /// Size of the last request plus the input that has arrived after it.
     pub(crate) input_bytes: usize,
     /// Set while the client wants to be moved to another server before this one stops.
@@ -165,7 +165,7 @@ impl ConnectionState {
             proxy: None,
             is_router: false,
             command: &NO_COMMAND,
-            request_age: Duration::ZERO,
+            replay_time: Duration::ZERO,
             input_bytes: 0,
             maintenance: None,
         }

@@ -164,11 +164,10 @@ impl Outbox {
             }
             let began_at = began_at(request);
             let request = self.queue.send(envelope.write.map(|(_, seq, _)| seq), began_at);
+            envelope.replays = request.scope == Scope::Copy && request.subscribes();
             envelope.age = match request.progress {
                 Progress::Answered(_) => continue,
-                _ if request.scope == Scope::Copy && request.subscribes() => {
-                    client.subscription_changes().delay_of(request.position, env.now)
-                }
+                _ if envelope.replays => client.subscription_changes().delay_of(request.position, env.now),
                 Progress::Uncertain(at) => Some(env.now - at),
                 // The command's own timeout counts from then.
                 Progress::Tried(at) if request.kind.blocks() && at < env.now => Some(env.now - at),

@@ -44,6 +44,7 @@ pub(crate) fn interpret(
     tracking::on_request(state);
     state.command = &NO_COMMAND;
     let envelope = if state.proxy.is_some() { Envelope::open(words) } else { Envelope::default() };
+    state.replay_time = envelope.replay_time();
     let action = match words.is_empty() {
         true => state.user.as_ref().map(|_| read_nothing()).ok_or(Reject::NoAuth),
         false => queue_or_execute(words, envelope.age, state, service).and_then(check),
@@ -125,7 +126,6 @@ fn execute(
              check before retrying";
         return Err(Reject::Other(text.to_string()));
     }
-    state.request_age = age.unwrap_or_default();
     let action = state.check(&command.spec, &words[1..]).and_then(|()| start(command, words, state, service));
     // If the cluster must agree on the command, an `AuditRecord` logs the outcome later.
     if command.is_audited && !action.as_ref().is_ok_and(|action| action.request().is_some()) {

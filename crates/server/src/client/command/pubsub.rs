@@ -147,11 +147,11 @@ pub(super) fn is_changing(state: &ConnectionState) -> bool {
 }
 
 fn subscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(pubsub::subscribe(Topic::Channel, &words[1..], state.request_age, permit))
+    Ok(pubsub::subscribe(Topic::Channel, &words[1..], state.replay_time, permit))
 }
 
 fn psubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
-    Ok(pubsub::subscribe(Topic::Pattern, &words[1..], state.request_age, permit))
+    Ok(pubsub::subscribe(Topic::Pattern, &words[1..], state.replay_time, permit))
 }
 
 /// Handles `SSUBSCRIBE`. Slots aren't checked for a proxy, which subscribes on every shard.
@@ -160,7 +160,7 @@ fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -
         check_channels(state.command, &words[1..], service)?;
         return Ok(pubsub::subscribe_in_slot(&words[1..], permit));
     }
-    Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], state.request_age, permit))
+    Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], state.replay_time, permit))
 }
 
 /// Checks the user's permissions again, which may have changed while this server caught up.
