@@ -1,5 +1,5 @@
 # Pushing a tag such as v0.1.0 publishes a release. A manual run is a dry run, which skips only the `publish` job.
-# CONTRIBUTING.md describes the one-time setup.
+# docs/internals/releases.md describes the one-time setup.
 name: Release
 
 on:

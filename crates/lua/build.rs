@@ -8,7 +8,7 @@
 //! - Every byte of a string goes into its hash, as in Redis since 7.0. Stock Lua samples 32 bytes.
 //! - Lua tells which of its blocks are constant, so that they needn't be restored for each call.
 //!
-//! `docs/design/lua.md` compares this with the changes that Redis has made to Lua.
+//! `docs/internals/design/lua.md` compares this with the changes that Redis has made to Lua.
 
 #![expect(clippy::disallowed_macros, clippy::disallowed_methods, reason = "no script runs here")]
 

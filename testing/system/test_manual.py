@@ -1,4 +1,4 @@
-"""Builds the manual and checks its links. Then checks in Chromium that search finds common terms, and that tables and code fit the page."""
+"""Builds both books and checks their links. Then checks in Chromium that search finds common terms, and that tables and code fit the page."""
 
 import re
 from pathlib import Path
@@ -13,11 +13,9 @@ FIRST_RESULTS = {
     "high availability": "guarantees",
     "disaster recovery": "operations/backup",
     "resharding": "operations/shards",
-    "backpressure": "design/overload",
     "network partition": "guarantees",
     "split brain": "guarantees",
     "hash tag": "operations/shards",
-    "CPU": "design/throughput",
     "troubleshooting": "operations/README",
     "corruption": "operations/corrupt-files",
     "mTLS": "operations/tls",
@@ -25,8 +23,9 @@ FIRST_RESULTS = {
     "bootstrap": "operations/start",
     "hardware": "operations/start",
 }
+CONTRIBUTORS_FIRST_RESULTS = {"backpressure": "design/overload", "CPU": "design/throughput"}
 # The pages for users and operators, without their extension and relative to docs/.
-USER_PAGES = re.findall(r"\]\((.*)\.md\)", (ROOT / "docs/SUMMARY.md").read_text().split("\n# Internals\n")[0])
+USER_PAGES = re.findall(r"\]\((.*)\.md\)", (ROOT / "docs/SUMMARY.md").read_text())
 
 
 def open_first_result(page, book, term):
@@ -56,5 +55,7 @@ def test_manual(page, short):
     book = Path(run(ROOT / "packaging/manual").strip()).as_uri()
     for term, name in list(FIRST_RESULTS.items())[: 1 if short else None]:
         assert open_first_result(page, book, term) == f"{book}/docs/{name}.html", term
+    for term, name in list(CONTRIBUTORS_FIRST_RESULTS.items())[: 1 if short else None]:
+        assert open_first_result(page, f"{book}/contributors", term) == f"{book}/contributors/docs/internals/{name}.html", term
     problems = [block for name in (USER_PAGES[:5] if short else USER_PAGES) for block in overflowing_blocks(page, book, name)]
     assert not problems, "\n".join(problems)

@@ -1,4 +1,4 @@
-"""Checks that servers with hardly any CPU time still elect a leader. See the limitations in docs/design/health.md."""
+"""Checks that servers with hardly any CPU time still elect a leader. See the limitations in docs/internals/design/health.md."""
 
 import random
 import threading

@@ -1,7 +1,7 @@
 //! The archive's formats and policies: object names, segments, restore plans, retention and replay.
 //!
 //! This crate has no clocks or I/O, so the simulator runs it too. `pontoon-archive` adds the storage.
-//! Object names and encodings are specified under "Archive" in `docs/formats.md`.
+//! Object names and encodings are specified under "Archive" in `docs/internals/formats.md`.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

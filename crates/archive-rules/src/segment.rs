@@ -1,4 +1,4 @@
-//! Encodes and decodes log segments, as specified under "Archive" in `docs/formats.md`.
+//! Encodes and decodes log segments, as specified under "Archive" in `docs/internals/formats.md`.
 
 use std::{fmt, iter};
 

@@ -1,4 +1,4 @@
-//! The protocol between a proxy and a server, as specified in `docs/formats.md`.
+//! The protocol between a proxy and a server, as specified in `docs/internals/formats.md`.
 //!
 //! A proxy opens one **link** per client and forwards requests over it, so the server treats a
 //! proxied client like any other. A few additions let the proxy move the client to another server

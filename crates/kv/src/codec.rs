@@ -1,9 +1,10 @@
 //! Binary encodings of log entries and state store records. They are hand-written because all
 //! replicas must agree on the bytes, and a library upgrade must not be able to change them.
 //!
-//! `docs/formats.md` defines the primitives *byte*, *varint*, *signed*, *bytes* and *list*, and
-//! specifies every format. A record or log entry starts with a version byte ([`Encoding::encode`]),
-//! but the values nested inside it don't ([`Encoding::write`]). Enums start with a tag.
+//! `docs/internals/formats.md` defines the primitives *byte*, *varint*, *signed*, *bytes* and
+//! *list*, and specifies every format. A record or log entry starts with a version byte
+//! ([`Encoding::encode`]), but the values nested inside it don't ([`Encoding::write`]). Enums start
+//! with a tag.
 //!
 //! Encodings are canonical: a decoder accepts exactly the bytes that the encoder produces, and
 //! rejects everything else with a [`DecodeError`]. Decoders never panic, and their memory use is

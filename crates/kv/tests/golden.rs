@@ -1,5 +1,5 @@
-//! The formats of docs/formats.md, byte for byte. Every version must stay readable, so a failing
-//! test calls for a new version, not for new bytes in the test.
+//! The formats of docs/internals/formats.md, byte for byte. Every version must stay readable, so a
+//! failing test calls for a new version, not for new bytes in the test.
 
 use std::collections::BTreeMap;
 

@@ -2,7 +2,8 @@
 //!
 //! During a rolling upgrade, different releases apply the same entries, so they must agree on every
 //! reply, step count and stored byte. `replay/level-N` holds the results of the build that
-//! froze level N. [`log`] describes the syntax, and `docs/formats.md` how to record a level.
+//! froze level N. [`log`] describes the syntax, and `docs/internals/formats.md` how to record a
+//! level.
 //!
 //! Keep this module compatible with earlier releases, because only they can add to their logs.
 
@@ -102,7 +103,9 @@ fn replay(path: &Path, level: FeatureLevel, is_recording: bool) -> Vec<String> {
         let problem = match (actual, recorded) {
             (Ok(None), _) => continue,
             (Ok(Some(actual)), Some(recorded)) if actual != recorded => difference(recorded, &actual),
-            (Ok(Some(_)), None) if !is_recording => "has no recorded result: see docs/formats.md".to_owned(),
+            (Ok(Some(_)), None) if !is_recording => {
+                "has no recorded result: see docs/internals/formats.md".to_owned()
+            }
             (Ok(Some(actual)), _) => {
                 completed.extend([RESULT, &actual, "\n"]);
                 continue;

@@ -38,7 +38,7 @@ fn the_frozen_levels_are_those_with_a_recorded_log() {
     // Counting the logs on disk makes this fail if a level is removed from the table.
     let recorded = (1..).map(FeatureLevel).take_while(|level| !files(*level).is_empty());
     let frozen = FeatureLevel::all().filter(|level| level.rules().is_frozen);
-    assert_eq!(Vec::from_iter(frozen), Vec::from_iter(recorded), "see docs/formats.md");
+    assert_eq!(Vec::from_iter(frozen), Vec::from_iter(recorded), "see docs/internals/formats.md");
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn only_the_newest_level_of_an_unreleased_version_is_open() {
     let newest_version = include_str!("../../../CHANGELOG.md").lines().find(|line| line.starts_with("## "));
     let is_release = !newest_version.unwrap().contains("unreleased");
     for level in FeatureLevel::all().filter(|level| is_release || *level < Levels::KNOWN.highest) {
-        assert!(level.rules().is_frozen, "freeze level {level}, as described in docs/formats.md");
+        assert!(level.rules().is_frozen, "freeze level {level}, as described in docs/internals/formats.md");
     }
 }
 
@@ -110,6 +110,6 @@ fn assert_none_missing(level: FeatureLevel, missing: &[&str]) {
     assert!(
         missing.is_empty(),
         "the log of feature level {level} never uses {missing:?}. If the level is frozen, these belong in \
-         a later one. Otherwise, add requests to the log and record them as in docs/formats.md"
+         a later one. Otherwise, add requests to the log and record them as in docs/internals/formats.md"
     );
 }

@@ -11,7 +11,7 @@
 //!   it.
 //!
 //! We don't use the `yamux` or `h2` crates because they can't deduplicate frames and the simulator
-//! couldn't drive them. `docs/formats.md` specifies the frame format.
+//! couldn't drive them. `docs/internals/formats.md` specifies the frame format.
 
 mod frame;
 mod sizes;

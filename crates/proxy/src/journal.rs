@@ -5,7 +5,7 @@
 //! is marked before it goes to a server, and unmarked before its reply goes to the client.
 //!
 //! A crash can fall between any two stores, so the word that validates the header or an entry is
-//! written last. `docs/formats.md` has the layout.
+//! written last. `docs/internals/formats.md` has the layout.
 
 use std::{
     collections::BTreeMap,

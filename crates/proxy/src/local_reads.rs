@@ -1,4 +1,5 @@
-//! Decides when a server may answer a read without a quorum. See `docs/design/local-reads.md`.
+//! Decides when a server may answer a read without a quorum. See
+//! `docs/internals/design/local-reads.md`.
 //!
 //! A server's state never goes back, so it is at least as new as its own earlier replies. Once it
 //! has answered a linearizable read, it also has everything that *other* servers had told the proxy

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Times in this module are multiples of the election timeout, which is 400 ms by default.
-//! `docs/design/health.md` gives the reasons.
+//! `docs/internals/design/health.md` gives the reasons.
 
 mod group_view;
 mod latency;

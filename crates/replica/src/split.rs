@@ -1,4 +1,4 @@
-//! The shard split protocol. See `docs/design/shards.md` for the full design.
+//! The shard split protocol. See `docs/internals/design/shards.md` for the full design.
 //!
 //! ```text
 //!   the parent's leader (Coordinator)              each new server (NewServer)

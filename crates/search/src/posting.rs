@@ -25,7 +25,8 @@ pub struct Posting<'a> {
     /// The encoded value in a `NUMERIC` or `GEO` list, where a document can have several postings.
     /// Zero in other lists.
     pub order: u64,
-    /// What queries need to know about the document. See "Search indexes" in `docs/formats.md`.
+    /// What queries need to know about the document. See "Search indexes" in
+    /// `docs/internals/formats.md`.
     pub value: u64,
 }
 

@@ -1,6 +1,6 @@
 //! Reads and verifies backup files, which consist of a header followed by a state snapshot.
 //!
-//! The format is specified under "Backup file" in `docs/formats.md`.
+//! The format is specified under "Backup file" in `docs/internals/formats.md`.
 
 mod state;
 

@@ -1,7 +1,7 @@
 //! Creates, locks and validates a server's data directory.
 //!
 //! A data directory belongs to one server and can be used by one process at a time. Its files are
-//! listed in `docs/formats.md`.
+//! listed in `docs/internals/formats.md`.
 //!
 //! A server that has lost its log has also lost its votes, so it must not start. To detect a
 //! missing or swapped log, the `identity` file holds a copy of the log's secret, 16 random bytes
@@ -452,7 +452,7 @@ fn list(members: &BTreeSet<NodeId>) -> String {
     members.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// Contents of the file `identity`: `docs/formats.md`, section "Sealed records".
+/// Contents of the file `identity`: `docs/internals/formats.md`, section "Sealed records".
 #[derive(Debug, PartialEq, Eq)]
 struct Identity {
     owner: Owner,

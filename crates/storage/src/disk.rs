@@ -107,8 +107,8 @@ impl fmt::Display for UnsupportedVersion {
     }
 }
 
-/// Frames a small record with a version and a checksum: `docs/formats.md`, section "Sealed
-/// records".
+/// Frames a small record with a version and a checksum: `docs/internals/formats.md`, section
+/// "Sealed records".
 pub(crate) fn seal(magic: &[u8; 8], version: u32, body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(body.len()).expect("sealed records are small");
     let mut record = Vec::with_capacity(body.len() + FRAME_BYTES);

@@ -20,7 +20,7 @@
 //!
 //! All stored data is checksummed and versioned. Opening a corrupt file returns an error that names
 //! the file and leaves the disk untouched. After a failed write or sync, all further writes are
-//! refused. The file formats are specified in `docs/formats.md`.
+//! refused. The file formats are specified in `docs/internals/formats.md`.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

@@ -12,7 +12,7 @@
 //! ([`StateStore::install`]). After an I/O error the store rejects all writes; unflushed batches
 //! remain safe in the log.
 //!
-//! The files are specified in `docs/formats.md`.
+//! The files are specified in `docs/internals/formats.md`.
 
 mod blobs;
 mod current;

@@ -1,7 +1,8 @@
 //! Mutual authentication of two members on a new connection, before any frame is parsed.
 //!
 //! The two sides exchange Hellos and then Proofs, which are HMAC-SHA-256 tags (RFC 2104) keyed with
-//! the cluster secret. The "Handshake" section of `docs/formats.md` specifies the encoding.
+//! the cluster secret. The "Handshake" section of `docs/internals/formats.md` specifies the
+//! encoding.
 //!
 //! - A Proof covers the sender's role and both Hellos, including their fresh nonces. It can't be
 //!   replayed or reflected, and it exposes any tampering with a Hello.

@@ -10,7 +10,7 @@
 //! when more arrive, and never allocate for a declared length before the data is there. The entries
 //! of a parsed message share their frame's memory ([`bytes::Bytes`]).
 //!
-//! `docs/formats.md` specifies the wire format.
+//! `docs/internals/formats.md` specifies the wire format.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

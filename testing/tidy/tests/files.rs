@@ -49,7 +49,7 @@ fn nothing_is_left_unfinished() {
 
 #[test]
 fn every_function_that_the_architecture_names_exists() {
-    let pages = root().join("docs/design").read_dir().unwrap().map(|page| page.unwrap().path());
+    let pages = root().join("docs/internals/design").read_dir().unwrap().map(|page| page.unwrap().path());
     let sources = sources();
     for document in pages.chain([root().join("ARCHITECTURE.md")]) {
         for (file, function) in functions_named_in(&read(&document)) {

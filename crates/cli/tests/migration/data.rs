@@ -73,7 +73,7 @@ fn is_replicable(request: &Words) -> bool {
     let has = |word: &str| request.iter().any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()));
     // The result is undefined if the scores differ.
     let is_undefined = has("ZREMRANGEBYLEX");
-    // See `findings` for these two.
+    // See "Compare" in `docs/move-from-redis.md` for these two.
     let is_fault_of_redis = has("XDELEX") && has("DELREF") || has("SAT") && has(&i64::MIN.to_string());
     !is_undefined && !is_fault_of_redis
 }

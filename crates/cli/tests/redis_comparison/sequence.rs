@@ -54,12 +54,12 @@ pub(crate) fn is_comparable(request: &Words) -> bool {
         () if is_one_of(request, &["SET"]) && has("NX") => {
             !["IFEQ", "IFNE", "IFDEQ", "IFDNE"].into_iter().any(has)
         }
-        // Redis ignores `CLAIM` for all streams after one with an explicit id: see `findings`.
+        // Redis ignores `CLAIM` for all streams after one with an explicit id.
         () if is_one_of(request, &["XREADGROUP"]) && has("CLAIM") => {
             request.iter().rev().nth(2).is_some_and(|word| word.eq_ignore_ascii_case(b"STREAMS"))
                 && !may_be_excluded(request)
         }
-        // Redis saturates the lowest number to a field's highest one: see `findings`.
+        // Redis saturates the lowest number to a field's highest one.
         () if is_one_of(request, &["BITFIELD"]) && has("SAT") => !has(&i64::MIN.to_string()),
         // Only Valkey has this option.
         () if is_one_of(request, &["HSETEX"]) && has("NX") => false,

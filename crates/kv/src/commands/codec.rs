@@ -1,4 +1,4 @@
-//! Encodes commands as described in `docs/formats.md`, section "Log entry payload".
+//! Encodes commands as described in `docs/internals/formats.md`, section "Log entry payload".
 
 use std::sync::Arc;
 

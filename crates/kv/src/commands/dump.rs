@@ -1,5 +1,5 @@
 //! `DUMP` and `RESTORE`, which move values between Redis and Pontoon in RDB format. See "Formats of
-//! Redis" in `docs/formats.md`.
+//! Redis" in `docs/internals/formats.md`.
 //!
 //! Unlike Redis, `DUMP` uses packed encodings only for stream entries. Redis 7.0 and later can read
 //! the result, except that a hash with field expiries needs Redis 7.4, and a stream needs a version

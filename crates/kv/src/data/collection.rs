@@ -2,7 +2,7 @@
 //!
 //! The elements of a collection are the entries of a counted B+ tree. The root page is in the key's
 //! head record, so a small collection is a single record. The other pages are records of their own.
-//! `docs/formats.md` describes their bytes under "Keys of the state store".
+//! `docs/internals/formats.md` describes their bytes under "Keys of the state store".
 //!
 //! | type | module | entries |
 //! | --- | --- | --- |

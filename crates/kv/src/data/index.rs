@@ -1,4 +1,4 @@
-//! The records of search indexes. `docs/formats.md` describes their bytes, and
+//! The records of search indexes. `docs/internals/formats.md` describes their bytes, and
 //! [`crate::exec::call::index`] reads and maintains them.
 //!
 //! ```text

@@ -1,5 +1,5 @@
 //! Reading ahead: a loop that has just waited for the disk loads the records of its next items
-//! concurrently. See `docs/design/read-ahead.md` for an overview.
+//! concurrently. See `docs/internals/design/read-ahead.md` for an overview.
 //!
 //! Only a lookup itself knows which records it needs, so the loop's next lookups are run on a
 //! [`Probe`], which stops each at the first record that isn't in memory. Those records are fetched

@@ -1,5 +1,5 @@
 //! Head records and value chunks. The format is described under "Keys of the state store" in
-//! `docs/formats.md`.
+//! `docs/internals/formats.md`.
 //!
 //! A partial read or write needs only the head record and the chunks that it overlaps, and an
 //! append changes only the last chunk.

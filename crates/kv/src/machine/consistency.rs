@@ -10,7 +10,7 @@
 //!                                    └─ different ─► a Mismatch, and the next range
 //! ```
 //!
-//! See `docs/design/consistency.md`.
+//! See `docs/internals/design/consistency.md`.
 
 mod codec;
 pub mod listing;

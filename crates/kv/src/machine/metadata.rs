@@ -2,7 +2,7 @@
 //!
 //! Only shard 0, the **owner**, changes the metadata, and every change raises its version. Other
 //! shards adopt a full copy in a single log entry, so they need no history however long they were
-//! offline, and their logs can be replayed independently. See `docs/design/metadata.md`.
+//! offline, and their logs can be replayed independently. See `docs/internals/design/metadata.md`.
 
 use std::{collections::BTreeMap, sync::Arc};
 

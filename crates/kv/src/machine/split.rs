@@ -1,4 +1,5 @@
-//! The steps that split a shard in two. See `docs/design/shards.md` for the full protocol.
+//! The steps that split a shard in two. See `docs/internals/design/shards.md` for the full
+//! protocol.
 //!
 //! The **parent** keeps the lower slots. Its **new servers** become the **child**, which gets the
 //! upper slots.

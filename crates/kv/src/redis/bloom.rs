@@ -6,7 +6,7 @@
 //!
 //! A filter can't list its items, so it can only move between servers that set the same bits. The
 //! formulas here were derived from the replies of RedisBloom 2.8.2, and are specified under "Bloom
-//! filters" in `docs/formats.md`.
+//! filters" in `docs/internals/formats.md`.
 
 use std::ops::Range;
 

@@ -1,8 +1,8 @@
 //! HyperLogLog cardinality estimation (Flajolet et al., 2007), with 16,384 registers.
 //!
 //! The encoding matches Redis, so values can move between the two. See "Formats of Redis" in
-//! `docs/formats.md`. A new value starts out sparse and becomes dense under the same conditions as
-//! in Redis.
+//! `docs/internals/formats.md`. A new value starts out sparse and becomes dense under the same
+//! conditions as in Redis.
 
 use std::ops::Range;
 

@@ -1,5 +1,5 @@
 //! Parser for RDB files from Redis 2 to 8.10 and Valkey, and for `DUMP` payloads. It is shared by
-//! `RESTORE` and `pontoon import`. See "Formats of Redis" in `docs/formats.md`.
+//! `RESTORE` and `pontoon import`. See "Formats of Redis" in `docs/internals/formats.md`.
 //!
 //! The parser streams bytes from an [`Input`] and emits each value in [`Part`]s, so it holds only
 //! one string or Bloom filter, plus one consumer group's pending entries, at a time.

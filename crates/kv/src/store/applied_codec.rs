@@ -1,5 +1,5 @@
-//! Encodes the applied record and the membership as described in `docs/formats.md`, section "Keys
-//! of the state store".
+//! Encodes the applied record and the membership as described in `docs/internals/formats.md`,
+//! section "Keys of the state store".
 
 use bytes::Bytes;
 

@@ -1,4 +1,4 @@
-//! The key layout of the state store. See "Keys of the state store" in `docs/formats.md`.
+//! The key layout of the state store. See "Keys of the state store" in `docs/internals/formats.md`.
 //!
 //! Store keys must be short, because the LSM tree's indexes keep some of them in memory outside any
 //! cache. A long user key is therefore stored as its first [`USER_KEY_PREFIX_BYTES`] bytes plus a

@@ -1,5 +1,5 @@
 //! Snapshots: the store's sorted contents in compressed, checksummed blocks. The format is
-//! described under "Snapshot" in `docs/formats.md`.
+//! described under "Snapshot" in `docs/internals/formats.md`.
 //!
 //! The applied record appears both in the header and as the first pair, so the reader can detect a
 //! header that belongs to a different state.

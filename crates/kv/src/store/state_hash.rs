@@ -5,7 +5,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 use crate::{Reader, StoreError};
 
 /// Hashes a state. Replicas that have applied the same entries have the same hash.
-/// `docs/formats.md` defines the hash in the section "Snapshot".
+/// `docs/internals/formats.md` defines the hash in the section "Snapshot".
 ///
 /// # Errors
 ///

@@ -5,7 +5,7 @@
 //! | `# Title` | Starts a section with an empty state, and opens a server's session in entry 1. |
 //! | `> SET k v` | An entry with one command in that session, quoted as for `redis-cli`. |
 //! | `wait 50` | An empty entry, this many milliseconds later. The clock starts at 1000. |
-//! | `entry FIELD...` | An entry with any payload, as specified in `docs/formats.md`. |
+//! | `entry FIELD...` | An entry with any payload, as specified in `docs/internals/formats.md`. |
 //! | `= 3 5d1c09aa 7f20 +OK` | The entry's steps, state hash, payload hash, replies and messages. |
 //! | `let @name WORD...` | Defines an abbreviation for the rest of the file. |
 //! | `level 1` | Starts the file's later sections at this earlier level, to record an upgrade. |

@@ -1,8 +1,8 @@
 //! Translates commands from a replication stream or append-only file into operations.
 //!
 //! Redis has already made these commands deterministic, for example by replacing `SPOP` with `SREM`
-//! and a script with its effects, so most pass through unchanged. `docs/formats.md` lists the
-//! exceptions.
+//! and a script with its effects, so most pass through unchanged. `docs/internals/formats.md` lists
+//! the exceptions.
 
 use std::mem;
 

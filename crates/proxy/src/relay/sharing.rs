@@ -1,5 +1,5 @@
 //! Decides which reads may bypass their client's relay, and travel in a pipeline that many clients
-//! share. See "Auto-pipelining" in `docs/design/proxy.md`.
+//! share. See "Auto-pipelining" in `docs/internals/design/proxy.md`.
 
 use std::time::Duration;
 

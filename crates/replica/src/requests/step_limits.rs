@@ -1,5 +1,5 @@
 //! Chooses the step limits of this server's proposals, so that writes which keep failing take only
-//! a small share of the time. `docs/design/budgets.md` states the guarantees.
+//! a small share of the time. `docs/internals/design/budgets.md` states the guarantees.
 //!
 //! A costly failure starts a *cooldown* in proportion to its steps, during which the sender has a
 //! lower limit. Every write is still tried, because requests that look alike can differ in cost by

@@ -1,4 +1,5 @@
-//! Encodes log entries and metadata records for raft-engine, as specified in `docs/formats.md`.
+//! Encodes log entries and metadata records for raft-engine, as specified in
+//! `docs/internals/formats.md`.
 
 use bytes::{BufMut, BytesMut};
 use pontoon_kv::{ClusterTime, Entry, GroupId, Index, NodeId, Term};

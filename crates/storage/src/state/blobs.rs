@@ -1,6 +1,7 @@
 //! Key-value separation, as in WiscKey (Lu et al., FAST 2016): chunks of large values are written
-//! once, and compactions of the main tree copy only pointers to them. See `docs/decisions/blobs.md`
-//! for the rationale and `docs/formats.md` for the encoding.
+//! once, and compactions of the main tree copy only pointers to them. See
+//! `docs/internals/decisions/blobs.md` for the rationale and `docs/internals/formats.md` for the
+//! encoding.
 //!
 //! Blobs live in a second tree that is never compacted. A flush writes them to new tables, each
 //! identified by an increasing **blob group** number. A blob's key is its group followed by the

@@ -1,4 +1,5 @@
-//! The `CURRENT` file, a sealed record (see `docs/formats.md`) that names the active generation.
+//! The `CURRENT` file, a sealed record (see `docs/internals/formats.md`) that names the active
+//! generation.
 //!
 //! Any other generation in the directory is either an uninstalled snapshot or a replaced state.
 

@@ -4,8 +4,8 @@ use std::ops::Bound;
 
 use pontoon_kv::{GroupId, Index, layout::STORE_KEY_BYTES_MAX};
 
-/// The reserved key that stores the index of the last flushed batch (see `docs/formats.md`). No
-/// data key starts with this byte, so it sorts last.
+/// The reserved key that stores the index of the last flushed batch (see
+/// `docs/internals/formats.md`). No data key starts with this byte, so it sorts last.
 pub(super) const POSITION_KEY: &[u8] = &[0xff];
 
 const KEY_BYTES_MAX: usize = STORE_KEY_BYTES_MAX;

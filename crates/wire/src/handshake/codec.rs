@@ -1,4 +1,4 @@
-//! Encodes and decodes the parts of a handshake: `docs/formats.md`, section "Handshake".
+//! Encodes and decodes the parts of a handshake: `docs/internals/formats.md`, section "Handshake".
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_kv::{Addresses, DirectoryId, FeatureLevel, Index, Levels, NodeId, Revisions};

@@ -1,4 +1,4 @@
-//! Encodes gossip as described in `docs/formats.md`, section "Frames".
+//! Encodes gossip as described in `docs/internals/formats.md`, section "Frames".
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{ClusterId, Encoding, Index, MetadataVersion, NodeId, Shard, Slot};

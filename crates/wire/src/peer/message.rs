@@ -1,4 +1,4 @@
-//! Encodes and decodes Raft messages: `docs/formats.md`, section "Frames".
+//! Encodes and decodes Raft messages: `docs/internals/formats.md`, section "Frames".
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use pontoon_kv::{ClusterTime, ConfState, DiskSpace, Entry, Index, NodeId, Term};

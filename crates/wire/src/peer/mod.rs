@@ -1,7 +1,8 @@
 //! Frames that members send to each other after the [handshake](crate::handshake).
 //!
-//! `docs/formats.md`, section "Frames", describes the bytes. The header has its own checksum, so a
-//! corrupt length is detected at once, not after waiting for bytes that never arrive.
+//! `docs/internals/formats.md`, section "Frames", describes the bytes. The header has its own
+//! checksum, so a corrupt length is detected at once, not after waiting for bytes that never
+//! arrive.
 //!
 //! All groups share one connection for their messages. Each snapshot has a connection of its own,
 //! so that it never delays a heartbeat:

@@ -1,4 +1,4 @@
-//! Encodes and decodes a member's vitals: `docs/formats.md`, section "Frames".
+//! Encodes and decodes a member's vitals: `docs/internals/formats.md`, section "Frames".
 
 use bytes::{BufMut, BytesMut};
 use pontoon_kv::{Index, NodeId};

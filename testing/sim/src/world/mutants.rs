@@ -11,7 +11,7 @@ use pontoon_replica::{Answer, Input, Message, MessageKind, NotExecuted, Output, 
 use super::{ProcessEvent, World, clients::Waiting, corruption::Corrupt, intruder::INTRUDER};
 use crate::{cluster::Server, command::parse, time::MS};
 
-/// First byte of a session record's key (`docs/formats.md`).
+/// First byte of a session record's key (`docs/internals/formats.md`).
 const SESSION: u8 = 1;
 
 type View = <Corrupt<MemStore> as Store>::View;

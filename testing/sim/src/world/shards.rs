@@ -22,7 +22,7 @@ const MAPS_AGREE_WITHIN_US: u64 = 30 * SECOND;
 /// Time after the faults at which an operator looks for shards that have lost each other.
 pub(super) const MEET_AFTER_US: u64 = 5 * SECOND;
 
-/// First byte of a head record's store key (`docs/formats.md`).
+/// First byte of a head record's store key (`docs/internals/formats.md`).
 const HEAD: u8 = 2;
 
 /// Length of a head record's store key before the user's key.

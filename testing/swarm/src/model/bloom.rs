@@ -1,4 +1,5 @@
-//! Bloom filters, bit for bit as `docs/formats.md` specifies them. This shares no code with `kv`.
+//! Bloom filters, bit for bit as `docs/internals/formats.md` specifies them. This shares no code
+//! with `kv`.
 
 use bytes::{Buf, Bytes};
 use pontoon_kv::Reply;

@@ -31,7 +31,8 @@ pub use self::{json::json, script::script, search::search};
 use super::{CALL, Run, reports_bug};
 use crate::{Rng, Shape, Target, generator::LIBRARY};
 
-/// First byte of the store keys after the applied record and the sessions (`docs/formats.md`).
+/// First byte of the store keys after the applied record and the sessions
+/// (`docs/internals/formats.md`).
 const DATA: u8 = 2;
 /// Store key of the count of slow steps, which includes the steps of failed writes.
 const SLOW_STEPS: &[u8] = b"\x06\x0c";

@@ -1,6 +1,6 @@
 //! Carries the backlog over a clean restart, after which no replay of the log refills it.
 //!
-//! The encoding is specified under "Sealed records" in `docs/formats.md`.
+//! The encoding is specified under "Sealed records" in `docs/internals/formats.md`.
 
 use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{Audience, Index, Message};

@@ -1,6 +1,6 @@
 //! Exports the whole state as an RDB file that Redis or Valkey can load at startup.
 //!
-//! The format is described under "Formats of Redis" in `docs/formats.md`.
+//! The format is described under "Formats of Redis" in `docs/internals/formats.md`.
 
 use bytes::Bytes;
 use crc::{CRC_64_REDIS, Crc, Digest, Table};

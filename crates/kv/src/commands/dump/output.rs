@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// Types of values. `docs/formats.md` describes their bytes.
+/// Types of values. `docs/internals/formats.md` describes their bytes.
 const STRING: u8 = 0;
 const LIST: u8 = 1;
 const SET: u8 = 2;

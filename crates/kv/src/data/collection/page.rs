@@ -1,4 +1,5 @@
-//! B+ tree pages. The format is described under "Keys of the state store" in `docs/formats.md`.
+//! B+ tree pages. The format is described under "Keys of the state store" in
+//! `docs/internals/formats.md`.
 //!
 //! A page is a height byte followed by items, and is searched linearly in its encoded form. Every
 //! item access is bounds-checked, so a corrupt page can't cause a panic.

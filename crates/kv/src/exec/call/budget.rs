@@ -1,4 +1,5 @@
-//! Limits on a command's time, memory and reply size. See `docs/design/budgets.md` for an overview.
+//! Limits on a command's time, memory and reply size. See `docs/internals/design/budgets.md` for an
+//! overview.
 //!
 //! Time is measured in steps, so that all replicas abort a command at the same point. The functions
 //! that load records, search trees and hash keys charge for their own work.

@@ -1,4 +1,5 @@
-//! Encodes the steps and the record of the consistency check, as described in `docs/formats.md`.
+//! Encodes the steps and the record of the consistency check, as described in
+//! `docs/internals/formats.md`.
 
 use super::{Consistency, Digest, Mismatch, Pass, Reference, Round, Step};
 use crate::{

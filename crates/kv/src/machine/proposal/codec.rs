@@ -1,4 +1,4 @@
-//! Encodes proposals as described in `docs/formats.md`, section "Log entry payload".
+//! Encodes proposals as described in `docs/internals/formats.md`, section "Log entry payload".
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! Encodes the payload of a log entry as described in `docs/formats.md`, section "Log entry
-//! payload".
+//! Encodes the payload of a log entry as described in `docs/internals/formats.md`, section "Log
+//! entry payload".
 
 use bytes::Bytes;
 

@@ -1,4 +1,5 @@
-//! Encodes session records as described in `docs/formats.md`, section "Keys of the state store".
+//! Encodes session records as described in `docs/internals/formats.md`, section "Keys of the state
+//! store".
 
 use std::collections::VecDeque;
 

@@ -1,5 +1,5 @@
-//! Reads the CBOR in which Redis 8.8 saves a document. `docs/formats.md` describes it in the
-//! section "Formats of Redis".
+//! Reads the CBOR in which Redis 8.8 saves a document. `docs/internals/formats.md` describes it in
+//! the section "Formats of Redis".
 
 use ciborium_ll::{Decoder, Header, simple};
 use half::{bf16, f16};

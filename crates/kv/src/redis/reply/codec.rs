@@ -1,5 +1,5 @@
-//! Encodes the replies that sessions record, as described in `docs/formats.md`, section "Keys of
-//! the state store".
+//! Encodes the replies that sessions record, as described in `docs/internals/formats.md`, section
+//! "Keys of the state store".
 
 use std::borrow::Cow;
 

@@ -7,7 +7,7 @@
 //!
 //! lsm-tree also considers only the level that is furthest above its target, and does nothing at
 //! all if it finds no merge for that level within 50 times the target table size. [`strategy`]
-//! makes sure that this never blocks the first level (`docs/decisions/compaction.md`).
+//! makes sure that this never blocks the first level (`docs/internals/decisions/compaction.md`).
 
 use std::sync::Arc;
 

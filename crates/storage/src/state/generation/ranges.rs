@@ -1,4 +1,4 @@
-//! Compacts a key range using two lsm-tree primitives (see `docs/decisions/garbage.md`):
+//! Compacts a key range using two lsm-tree primitives (see `docs/internals/decisions/garbage.md`):
 //!
 //! 1. The live records of all tables within the range are written to a new level 0 table, as in a
 //!    flush.

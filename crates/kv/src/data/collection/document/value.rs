@@ -1,4 +1,4 @@
-//! The encoding of a document's root and of its split containers. See `docs/formats.md`.
+//! The encoding of a document's root and of its split containers. See `docs/internals/formats.md`.
 
 use bytes::Bytes;
 

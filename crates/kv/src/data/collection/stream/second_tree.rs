@@ -1,6 +1,6 @@
 //! The key layout of a stream's second tree, and prefix-based access to it.
 //!
-//! The keys are listed under "Keys of the state store" in `docs/formats.md`.
+//! The keys are listed under "Keys of the state store" in `docs/internals/formats.md`.
 
 use std::{collections::BTreeMap, ops::Range};
 
