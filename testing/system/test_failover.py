@@ -1,7 +1,7 @@
 """Measures what applications see when their server fails for good: errors, lost or duplicated writes, and pauses.
 
 Real clients with default settings write to three servers, and then a fault hits the server that receives their
-requests. A trial fails if Pontoon breaks a promise in docs/clients.md.
+requests. A trial fails if Pontoon breaks a promise in docs/proxy.md or docs/direct.md.
 """
 
 import collections
@@ -359,7 +359,7 @@ TABLES = {
 @pytest.mark.manual
 @pytest.mark.parametrize("ways, faults, rounds, jobs", TABLES.values(), ids=TABLES)
 def test_table(pontoon, ways, faults, rounds, jobs):
-    """Prints the figures for bench/README.md and docs/clients.md."""
+    """Prints the figures for bench/README.md and docs/direct.md."""
     trials = [(pontoon, TIMED, way, fault, ROLES[number % 2]) for way in ways for fault in faults for number in range(rounds)]
     rows = collections.defaultdict(list)
     with concurrent.futures.ProcessPoolExecutor(jobs) as pool:

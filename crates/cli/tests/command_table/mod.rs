@@ -27,10 +27,10 @@ Give redlock only one address, because all servers share the same locks.
 These differences apply to all commands:
 
 - **Eviction is per database, and off by default.** Instead of setting `maxmemory`, give your cache [its own database with a size limit](caches.md).
-- A request can fail with an [unknown outcome](clients.md#replies).
+- A request can fail with an [unknown outcome](errors.md).
 - Keys expire according to the cluster time, which `TIME` returns.
 - A floating-point number may be printed with different trailing digits than in Redis, but parses to the same value.
-- In a sharded cluster, a server holds only its own shard's keys. To run `KEYS`, `SCAN`, `DBSIZE`, `FLUSHALL` and similar commands on all shards, [use the proxy](proxy.md#several-shards).
+- In a sharded cluster, a server holds only its own shard's keys. To run `KEYS`, `SCAN`, `DBSIZE`, `FLUSHALL` and similar commands on all shards, [use the proxy](sharded.md#through-the-proxy).
 ";
 
 #[test]

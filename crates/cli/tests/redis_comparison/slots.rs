@@ -5,7 +5,7 @@ use pontoon_resp::Reply;
 use super::redis::RedisServer;
 use crate::support::{Cluster, Connection, free_port, text, wait_until};
 
-/// Inline requests. `docs/clients.md` lists the differences, which these avoid.
+/// Inline requests. `docs/sharded.md` lists the differences, which these avoid.
 const REQUESTS: &str = r#"
 MGET a b; MGET a {a}b; MSET a 1 b 1; DEL a b; RENAME a b; COPY a b; SINTERSTORE a b c; LMOVE a b LEFT LEFT
 BLPOP a b 0; BLMOVE a b LEFT LEFT 0; XREAD BLOCK 0 STREAMS a b 0 0; XREAD STREAMS a b 0 0
