@@ -127,7 +127,7 @@ PATTERNS = [
     *on(
         bitmap,
         96 * MILLION,
-        ("12 MB Bloom filter: lookup", "BITFIELD bits" + " GET u1 #" * 7, 16),
+        ("12 MB bitmap: `BITFIELD`, 7 bits", "BITFIELD bits" + " GET u1 #" * 7, 16),
         ("12 MB bitmap: `BITCOUNT`", "BITCOUNT bits", 1),
     ),
     *on(
