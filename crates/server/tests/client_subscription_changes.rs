@@ -186,9 +186,7 @@ async fn a_retry_gets_no_replay_unless_the_proxy_asks_for_it() {
     (100..=103).for_each(|index| scene.publish(index, &["a"]));
     let reads = scene.send(&["PROXY AGAIN 10 SUBSCRIBE a"]).await;
     scene.answer_without_log(reads, [delayed(103, 103)]);
-    scene.expect(&["subscribe a :1"]).await;
-    scene.client.send("PING\r\n").await;
-    scene.expect(&["pong"]).await;
+    scene.expect(&["subscribe a :1", "+proxy +messages"]).await;
 }
 
 #[tokio::test]
