@@ -21,7 +21,7 @@ const NUMBER: &str = "918273645546";
 
 /// A command line in which `{}` stands for a file with the secret, or for the secret itself. Words
 /// with a `=` before the command are variables.
-const FILE_OPTIONS: [&str; 16] = [
+const FILE_OPTIONS: [&str; 17] = [
     "PONTOON_PASSWORD_FILE={} get k",
     "serve --secret-file {} --disk-timeout 0s",
     "PONTOON_SECRET_FILE={} serve --disk-timeout 0s",
@@ -34,6 +34,7 @@ const FILE_OPTIONS: [&str; 16] = [
     "proxy --listen-cert-file CERT --listen-key-file {}",
     "PONTOON_PROXY_LISTEN_KEY_FILE={} proxy --listen-cert-file CERT",
     "compare redis://DEAD --source-password-file {}",
+    "compare redis+sentinel://DEAD/master --sentinel-password-file {}",
     "compare rediss://DEAD --source-ca-cert-file CERT --source-cert-file CERT --source-key-file {}",
     "history . --identity-file {}",
     "PONTOON_IDENTITY_FILE={} history .",
