@@ -1,4 +1,4 @@
-//! Reads that share a pipeline in the proxy must look exactly like those that don't.
+//! Requests that share a pipeline in the proxy must look exactly like those that don't.
 
 #![expect(clippy::print_stdout, reason = "a failed test shows its seed")]
 
@@ -142,4 +142,50 @@ fn a_shared_read_obeys_its_clients_state_and_permissions() {
     await_sharing(&cluster, &mut admin, &mut readers);
     admin.ask("CLIENT KILL USER default");
     assert!(readers.iter_mut().all(|reader| reader.connection.is_closed()));
+}
+
+#[test]
+fn shared_writes_run_once_despite_errors_large_replies_and_a_failover() {
+    let mut cluster = Cluster::start(3, &[]);
+    await_all(&cluster);
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut admin = proxy.connect();
+    let mut clients = connect_readers(&proxy, &["SELECT 0", "SELECT 1"]);
+    let mut count = 0;
+    let mut increment = |clients: &mut [Reader], meanwhile: &mut dyn FnMut()| {
+        for Reader { connection, key, .. } in clients.iter_mut() {
+            connection.send(format!("INCR {key}\r\n").as_bytes()).unwrap();
+        }
+        meanwhile();
+        count += 1;
+        for Reader { connection, key, .. } in clients {
+            assert_eq!(connection.receive(), Some(Reply::Integer(count)), "{key}");
+        }
+    };
+    for step in ["large reply", "error", "failover"] {
+        let mut neighbor = proxy.connect();
+        cluster.wait_until("writes share a pipeline", || {
+            (0..3).for_each(|_| increment(&mut clients, &mut || {}));
+            let is_shared =
+                |line: &str| line.contains("name=pontoon-auto-pipeline") && line.contains("cmd=incr");
+            text(&admin.ask("CLIENT LIST")).lines().any(is_shared)
+        });
+        assert_eq!(neighbor.ask("SET own 1"), Reply::Ok);
+        match step {
+            "large reply" => increment(&mut clients, &mut || {
+                let script = "return string.rep('x', 500000 * redis.call('INCR', KEYS[1]))";
+                assert_eq!(text(&neighbor.call(&["EVAL", script, "1", "own"])).len(), 1_000_000);
+            }),
+            "error" => increment(&mut clients, &mut || {
+                assert!(
+                    matches!(neighbor.ask("LPUSH own x"), Reply::Error(error) if error.starts_with("WRONGTYPE"))
+                );
+            }),
+            _ => {
+                let victim = route(&cluster, &proxy);
+                increment(&mut clients, &mut || cluster.kill(victim));
+            }
+        }
+    }
+    increment(&mut clients, &mut || {});
 }

@@ -100,6 +100,10 @@ pub enum Mutant {
     JournalPopsIgnored,
     /// A restarted proxy doesn't fence its predecessor's other writes.
     JournalWritesIgnored,
+    /// A write that a shared pipeline hands back gets a new number, although it may have run.
+    SharedWriteRenumbered,
+    /// The retry of a shared write acknowledges the earlier writes of other clients.
+    SharedRetryAcknowledgesOthers,
     /// Any message from a member counts as proof of its health.
     HealthFromHeartbeats,
 

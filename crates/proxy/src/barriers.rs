@@ -50,8 +50,8 @@ pub(crate) struct Barriers {
     raised: BTreeSet<(Barrier, Stamp)>,
     waiting: BTreeSet<(Barrier, Stamp)>,
     /// The **fences**: sessions being closed because a server may still hold a write that no relay
-    /// is tracking. Each fence keeps all barriers raised.
-    fences: BTreeMap<SessionId, Stamp>,
+    /// is tracking. Each fence keeps all barriers raised. A shared session may have several.
+    fences: BTreeMap<SessionId, Vec<Stamp>>,
     stall: Option<Stamp>,
     /// The closed relays that must lower their barriers as soon as a later write waits.
     yielding: BTreeSet<Stamp>,
@@ -139,7 +139,7 @@ impl Barriers {
     }
 
     pub(crate) fn begin_fence(&mut self, session: SessionId, closed: Stamp) {
-        self.fences.insert(session, closed);
+        self.fences.entry(session).or_default().push(closed);
         self.raise_all(closed);
     }
 
@@ -153,9 +153,10 @@ impl Barriers {
 
     /// Records that the shard executes no further write of this session.
     pub(crate) fn on_session_closed(&mut self, session: SessionId) {
-        let Some(closed) = self.fences.remove(&session) else { return };
-        if closed != Stamp::INHERITED || !self.fences.values().any(|other| *other == closed) {
-            self.lower_all(closed);
+        for closed in self.fences.remove(&session).unwrap_or_default() {
+            if closed != Stamp::INHERITED || !self.fences.values().any(|others| others.contains(&closed)) {
+                self.lower_all(closed);
+            }
         }
     }
 }

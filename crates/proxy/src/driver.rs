@@ -71,7 +71,7 @@ pub struct Settings {
     pub memory_bytes: usize,
     /// Whether the proxy splits `MGET` and the like: see [`Router::split_commands`].
     pub splits_commands: bool,
-    /// When the short reads of many clients share a pipeline.
+    /// When the short requests of many clients share a pipeline.
     pub pipelines: PipelineLimits,
     /// Whether to delay connecting to the servers until the first client arrives.
     pub is_lazy: bool,

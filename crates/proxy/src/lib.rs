@@ -23,7 +23,7 @@
 //!   requeue undelivered pops, and to fence all other writes.
 //! - In a sharded cluster, the router does all of this per shard, and a relay has a link to each
 //!   shard it uses. The links work in parallel, and the relay puts their replies back in order.
-//! - Under load, short reads bypass their relays, and share the links of [`Pipelines`].
+//! - Under load, short reads and writes bypass their relays, and share the links of [`Pipelines`].
 //!
 //! These state machines have no sockets or clock, so they also run in the simulator. [`Proxy`]
 //! drives them on a single thread.

@@ -39,7 +39,7 @@ mod words;
 
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use pontoon_kv::registry::RequestPolicy;
 
 use self::{
@@ -47,7 +47,7 @@ use self::{
     client::{Client, UNAUTHENTICATED_BYTES_MAX},
     lane::Lane,
     lanes::Lanes,
-    request::{Kind, PendingRequest},
+    request::PendingRequest,
     steering::Steering,
 };
 pub use self::{admission::Admission, client::Buffers, drain::Drain, link::LinkEnd};
@@ -57,9 +57,14 @@ pub(crate) use self::{
     env::Env,
     frames::is_error,
     link::{Link, Received},
-    sharing::{SHARED_BYTES_MAX, allows_sharing, shareable_read},
+    sharing::{Access, allows_sharing, is_shareable_reply, shareable_request},
 };
-use crate::{Router, barriers::Stamp, router::RouteId, sessions::RelayId};
+use crate::{
+    Router,
+    barriers::Stamp,
+    router::RouteId,
+    sessions::{Claim, RelayId},
+};
 
 /// Limits on the number and size of unanswered requests, beyond which the client has to wait.
 const REQUESTS_MAX: u64 = 1024;
@@ -353,7 +358,7 @@ impl Relay {
     }
 }
 
-// Auto-pipelining, in which short reads bypass the relay.
+// Auto-pipelining, in which short requests bypass the relay.
 impl Relay {
     /// The connection state that a shared pipeline has to match.
     pub(crate) fn context(&self) -> &Context {
@@ -365,19 +370,26 @@ impl Relay {
         self.client.intake().received_at()
     }
 
-    /// Returns when a read on the client's own link last qualified it for sharing its reads.
-    pub(crate) fn sharing_verified_at(&self) -> Option<Duration> {
-        self.client.sharing().verified_at()
+    /// Returns when a request on the client's own link last qualified it for sharing, and its kind.
+    pub(crate) fn sharing_verified(&self) -> Option<(Duration, Access)> {
+        self.client.sharing().verified()
     }
 
-    /// Whether the relay is waiting for a single read, which a pipeline might have carried.
-    pub(crate) fn awaits_lone_read(&self) -> bool {
+    /// Returns the access of the relay's only request in flight, if a pipeline might have carried it.
+    pub(crate) fn lone_request(&self) -> Option<Access> {
         let queue = self.lanes.active().queue();
-        queue.sent() == 1 && queue.first().is_some_and(|first| first.kind == Kind::QuickRead)
+        if queue.sent() == 1 { Access::of(queue.first()?.kind) } else { None }
     }
 
-    /// Returns the route on which the client's next reads may be shared. This holds only until the
-    /// relay gets another event.
+    /// Whether the client has suited shared writes for at least `pause`, and has no write of its
+    /// own that could still execute after them.
+    pub(crate) fn may_share_writes(&self, pause: Duration, now: Duration) -> bool {
+        self.client.sharing().unsuited_at().is_none_or(|at| at + pause <= now)
+            && !self.lanes.active().has_undecided_write()
+    }
+
+    /// Returns the route on which the client's next requests may be shared. This holds only until
+    /// the relay gets another event.
     pub(crate) fn shareable_route(&self, now: Duration, router: &Router) -> Option<RouteId> {
         let lane = self.lanes.active();
         let route = lane.link().route()?;
@@ -394,10 +406,26 @@ impl Relay {
         may_share.then_some(route)
     }
 
-    /// Takes over from a shared pipeline. The client's last read arrived at `read_at`, and the
-    /// relay sends it again if it's `unanswered`.
-    pub(crate) fn on_sharing_ended(&mut self, read_at: Duration, unanswered: Option<BytesMut>) {
-        self.client.on_sharing_ended(read_at, unanswered);
+    /// Takes over from the shared pipelines. The client's last request arrived at `received_at`. If
+    /// that's an `unanswered` read, the relay sends it again.
+    pub(crate) fn on_sharing_ended(&mut self, received_at: Duration, unanswered: Option<BytesMut>) {
+        self.client.on_sharing_ended(received_at, unanswered);
+    }
+
+    /// Records the reply to the client's last request, a shared write.
+    pub(crate) fn on_shared_write_reply(&mut self, reply: &[u8]) {
+        let received_at = self.last_request_at();
+        self.client.sharing_mut().on_write_reply(reply, received_at);
+    }
+
+    /// Takes over the client's last request, an unanswered shared write. Without a claim, it
+    /// certainly wasn't executed.
+    pub(crate) fn resume_write(&mut self, words: Vec<Bytes>, claim: Option<Claim>) {
+        let write = self.client.resume_write(words);
+        if let Some(hangup) = &mut self.hangup {
+            hangup.on_shared_write(&write);
+        }
+        self.lanes.active_mut().resume_write(write, claim);
     }
 }
 

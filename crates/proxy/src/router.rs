@@ -35,7 +35,7 @@ use crate::{
     journal::Journal,
     logins::Logins,
     scripts::Scripts,
-    sessions::RelayId,
+    sessions::{Claim, RelayId},
     timing::{GRACE, HEARTBEAT_INTERVAL, STALL_TIMEOUT, TICK},
 };
 
@@ -288,6 +288,11 @@ impl Router {
 
     pub(crate) fn cluster_id(&self) -> Option<&str> {
         self.lowest.pool.cluster_id()
+    }
+
+    /// Numbers a shared pipeline's next write in shard 0, and returns its acknowledgement too.
+    pub(crate) fn claim_shared_write(&mut self, pipeline: RelayId) -> Option<(Claim, Seq)> {
+        self.lowest.sessions.claim(pipeline, self.lowest.window, &mut self.journal)
     }
 
     pub(crate) fn new_link_id(&mut self) -> u64 {

@@ -5,12 +5,21 @@
 //! [share](is_within_share) of the pool. The remainder stays idle, reserved for other users in case
 //! the cluster runs out of sessions.
 
-use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+mod shared;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    mem,
+};
 
 use pontoon_kv::{
     Seq, SessionId,
     session::{is_within_share, spare_for},
 };
+
+pub(crate) use self::shared::Claim;
+use self::shared::SharedSession;
+use crate::journal::Journal;
 
 /// A number above that of any write. A requeue with it only fences its session.
 pub(crate) const FENCE: Seq = Seq(1 << 62);
@@ -73,6 +82,8 @@ pub(crate) struct Sessions {
     /// Sessions that waiting relays haven't fetched yet, by the numbers of their tickets.
     granted: BTreeMap<u64, PooledSession>,
     next_ticket: u64,
+    /// The sessions that have the writes of shared pipelines in flight, or are fencing one.
+    shared: Vec<SharedSession>,
     /// The relays that were granted a session since the router last took this list.
     pub(crate) woken: Vec<RelayId>,
     /// The sessions that have ended without a fence, and that the journal may still have.
@@ -117,7 +128,7 @@ impl Sessions {
     /// Returns a session whose writes have all ended.
     pub(crate) fn release(&mut self, pooled: PooledSession) {
         if let Some(need) = self.open.get_mut(&pooled.session) {
-            let need = std::mem::replace(need, Need::Write);
+            let need = mem::replace(need, Need::Write);
             self.idle.push(pooled);
             self.end_use(need);
         }
@@ -158,7 +169,8 @@ impl Sessions {
         let is_retried = match call {
             Call::KeepAlive(session) => self.open.contains_key(&session),
             Call::Requeue(session, _) => self.is_requeuing(session),
-            Call::Open | Call::Close(_) => false,
+            Call::Close(session) => self.is_fencing(session),
+            Call::Open => false,
         };
         if is_retried {
             self.calls.insert(call);
@@ -266,5 +278,77 @@ impl Sessions {
                 self.woken.push(relay);
             }
         }
+    }
+}
+
+// The writes of shared pipelines.
+impl Sessions {
+    /// Numbers a pipeline's next write, and returns its acknowledgement too. Like a relay, a
+    /// pipeline holds a session only while it has writes in flight, but it never waits for one.
+    pub(crate) fn claim(
+        &mut self,
+        pipeline: RelayId,
+        window: u64,
+        journal: &mut Journal,
+    ) -> Option<(Claim, Seq)> {
+        let shared = match self.shared.iter().position(|shared| shared.serves(pipeline)) {
+            Some(at) => &mut self.shared[at],
+            None => {
+                let mut pooled = self.lend(Need::Write)?;
+                if mem::take(&mut pooled.ends_with_pop) {
+                    journal.set_requeue(pooled.session, None);
+                }
+                self.shared.push(SharedSession::new(pooled, pipeline));
+                self.shared.last_mut()?
+            }
+        };
+        Some((shared.claim(window)?, shared.ack()))
+    }
+
+    /// The acknowledgement for a retry, which must leave the other claims' replies in the session.
+    pub(crate) fn ack_for(&self, claim: &Claim) -> Seq {
+        self.find_shared(claim.session).map_or(Seq(0), |at| self.shared[at].ack())
+    }
+
+    /// Ends the claim of a write that has its reply, or can never execute.
+    pub(crate) fn decide(&mut self, claim: Claim) {
+        let Some(at) = self.find_shared(claim.session) else { return };
+        let shared = &mut self.shared[at];
+        shared.end(claim);
+        if shared.has_claims() {
+            return;
+        }
+        if shared.is_fencing() {
+            let session = shared.id();
+            self.close(session);
+        } else {
+            let pooled = self.shared.swap_remove(at).into_pooled();
+            self.release(pooled);
+        }
+    }
+
+    /// Ends the claim of a write that may still execute. Its session is closed once the other
+    /// clients have their outcomes too, and `waiter` is then woken.
+    pub(crate) fn abandon(&mut self, claim: Claim, waiter: Option<RelayId>) {
+        if let Some(at) = self.find_shared(claim.session) {
+            self.shared[at].begin_fence(waiter);
+        }
+        self.decide(claim);
+    }
+
+    /// Whether an [abandoned](Self::abandon) write of this session may still execute.
+    pub(crate) fn is_fencing(&self, session: SessionId) -> bool {
+        self.find_shared(session).is_some_and(|at| self.shared[at].is_fencing())
+    }
+
+    /// Records that the shard executes no further write of this session.
+    pub(crate) fn on_closed(&mut self, session: SessionId) {
+        if let Some(at) = self.find_shared(session) {
+            self.woken.extend(self.shared.swap_remove(at).into_waiters());
+        }
+    }
+
+    fn find_shared(&self, session: SessionId) -> Option<usize> {
+        self.shared.iter().position(|shared| shared.id() == session)
     }
 }

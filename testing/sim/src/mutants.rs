@@ -56,6 +56,8 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (JournalMissesDelivery, Test::Script(Script::ProxyCrashes), 5),
     (JournalPopsIgnored, Test::Script(Script::ProxyCrashes), 5),
     (JournalWritesIgnored, Test::Script(Script::ProxyCrashes), 100),
+    (SharedWriteRenumbered, Test::Proxy, 20),
+    (SharedRetryAcknowledgesOthers, Test::Proxy, 100),
     (RenewalSkipsMessages, Test::Proxy, 20),
     (InvalidationOvertakes, Test::Applications, 20),
     (RepliesCrossed, Test::Row("Concurrent"), 1),

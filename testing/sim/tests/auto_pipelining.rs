@@ -1,4 +1,4 @@
-//! Reads that share a pipeline: their latency in virtual time, and their replies during faults.
+//! Requests that share a pipeline: their latency in virtual time, and their replies during faults.
 
 use pontoon_clerk::ClerkOptions;
 use pontoon_kv::Reply;
@@ -74,13 +74,16 @@ fn a_distant_proxy_sends_each_shared_read_once() {
 }
 
 #[test]
-fn shared_reads_reach_their_own_clients_during_faults() {
+fn shared_requests_reach_their_own_clients_during_faults() {
     for seed in seeds(4) {
         let (mut world, mut rng) = (World::new(Setup::new(seed, 3), Trace::Off), Rng::new(seed));
         let options = ClerkOptions::new((0..3).map(|server| world.address_of(server)));
         let pipelines = world.draw_pipeline_limits();
         world.add_proxy_with(Settings { pipelines, ..Settings::new(options) });
-        (0..6).for_each(|_| world.add_readers());
+        for _ in 0..6 {
+            world.add_readers();
+            world.add_writers();
+        }
         let run =
             |world: &mut World| assert_eq!(world.run_for(3 * SECOND).err(), None, "PONTOON_SEED={seed}");
         run(&mut world);
@@ -93,10 +96,10 @@ fn shared_reads_reach_their_own_clients_during_faults() {
         }
         for _ in 0..20 {
             run(&mut world);
-            if world.shared_reads() > 100 {
+            if world.shared_reads().min(world.shared_writes()) > 100 {
                 break;
             }
         }
-        assert!(world.shared_reads() > 100, "PONTOON_SEED={seed}: {pipelines:?}");
+        assert!(world.shared_reads().min(world.shared_writes()) > 100, "PONTOON_SEED={seed}: {pipelines:?}");
     }
 }

@@ -51,6 +51,7 @@ fn some_seeds_pass_with_a_proxy() {
         "paused relays",
         "redirected invalidations",
         "shared reads",
+        "shared writes",
         "clients without a login",
         "large reads between writes",
     ] {

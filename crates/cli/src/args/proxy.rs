@@ -83,9 +83,12 @@ pub struct ProxyArgs {
     /// across shards. Split commands aren't atomic
     #[arg(long, env = "PONTOON_PROXY_SPLIT_COMMANDS")]
     pub split_commands: bool,
-    /// Never combine the short reads of many clients into one pipeline
+    /// Never combine the short requests of many clients into one pipeline
     #[arg(long, env = "PONTOON_PROXY_NO_AUTO_PIPELINING")]
     pub no_auto_pipelining: bool,
+    /// Use shared pipelines even without load, for testing
+    #[arg(long, hide = true, env = "PONTOON_PROXY_FORCE_AUTO_PIPELINING")]
+    pub force_auto_pipelining: bool,
     /// HTTP address for /metrics, /livez and /readyz
     #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN")]
     pub admin_listen: Option<String>,

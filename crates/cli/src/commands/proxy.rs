@@ -37,6 +37,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         splits_commands: args.split_commands,
         pipelines: match args.no_auto_pipelining {
             true => PipelineLimits { pipelines_max: 0, ..PipelineLimits::default() },
+            false if args.force_auto_pipelining => PipelineLimits::forced(),
             false => PipelineLimits::default(),
         },
         connections_max: connections_max(args.connections_max),

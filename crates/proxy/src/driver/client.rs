@@ -196,6 +196,7 @@ async fn relay_bytes(
             }
             pipeline_client.release(relay);
         }
+        pipeline_client.send_earlier_writes(now);
         let is_refusing = relay.is_refusing();
         let (Buffers { from_client, to_client }, mut links) = relay.ends();
         let has_replies = !to_client.is_empty() || needs_flush;

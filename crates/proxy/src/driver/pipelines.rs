@@ -5,7 +5,7 @@ use std::{
     future::poll_fn,
     pin::pin,
     rc::Rc,
-    task::{Poll, Waker},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -19,11 +19,12 @@ use super::{
     client::{read, write},
     links::LinkStreams,
 };
-use crate::{ClientHandle, PipelineLimits, Pipelines, Relay, Sharing};
+use crate::{ClientHandle, PipelineLimits, Pipelines, Relay, Router, Sharing};
 
 /// The state machine, and the tasks that wait for it.
 pub(super) struct Shared {
     machine: RefCell<Pipelines>,
+    streams: RefCell<LinkStreams>,
     /// Wakes the links' task.
     waker: Cell<Option<Waker>>,
     /// The clients' tasks, by handle.
@@ -46,6 +47,7 @@ impl Shared {
     pub(super) fn new(limits: PipelineLimits) -> Shared {
         Shared {
             machine: RefCell::new(Pipelines::new(limits)),
+            streams: RefCell::default(),
             waker: Cell::new(None),
             tasks: RefCell::default(),
         }
@@ -66,10 +68,10 @@ impl Shared {
 
 /// Serves the links of all pipelines, and never returns.
 pub(super) async fn run(proxy: Rc<Proxy>) {
-    let mut streams = LinkStreams::default();
     let mut timer = pin!(sleep_until(proxy.start));
     poll_fn(|context| {
-        let Shared { machine, waker, tasks } = &proxy.pipelines;
+        let Shared { machine, streams, waker, tasks } = &proxy.pipelines;
+        let streams = &mut *streams.borrow_mut();
         let machine = &mut *machine.borrow_mut();
         let now = proxy.start.elapsed();
         loop {
@@ -124,7 +126,25 @@ impl<'a> PipelineClient<'a> {
 
     /// See [`Pipelines::release`].
     pub(super) fn release(&self, relay: &mut Relay) {
-        self.proxy.pipelines.with(|machine| machine.release(self.handle, relay));
+        self.with(|machine, router| machine.release(self.handle, relay, router));
+    }
+
+    /// Sends the shared writes that have arrived before this client's own requests. See
+    /// [`Pipelines::take_new_writes`].
+    pub(super) fn send_earlier_writes(&self, now: Duration) {
+        let Shared { machine, streams, .. } = &self.proxy.pipelines;
+        let machine = &mut *machine.borrow_mut();
+        if machine.take_new_writes() {
+            let streams = &mut *streams.borrow_mut();
+            streams.follow(machine.links(), self.proxy, now);
+            // The links' task has been woken, and will register its own waker.
+            drop(streams.poll_transfer(
+                &mut Context::from_waker(Waker::noop()),
+                machine.links(),
+                false,
+                |_| true,
+            ));
+        }
     }
 
     /// Serves an admitted client until it needs its own relay. Returns whether `writer` needs a
@@ -136,7 +156,7 @@ impl<'a> PipelineClient<'a> {
         relay: &mut Relay,
         interrupt: &Interrupt,
     ) -> bool {
-        let Proxy { pipelines, router, start, .. } = self.proxy;
+        let start = self.proxy.start;
         let mut sharing = Sharing::Idle;
         let mut needs_flush = false;
         while sharing != Sharing::Off && !needs_flush && relay.buffers().to_client.is_empty() {
@@ -151,8 +171,7 @@ impl<'a> PipelineClient<'a> {
                     break;
                 },
             }
-            sharing = pipelines
-                .with(|machine| machine.serve(self.handle, relay, start.elapsed(), &router.borrow()));
+            sharing = self.with(|machine, router| machine.serve(self.handle, relay, start.elapsed(), router));
             if !relay.buffers().to_client.is_empty() {
                 // An error recurs when the relay's output is written.
                 drop(if_ready(write(writer, &mut relay.buffers().to_client, &mut needs_flush)).await);
@@ -160,6 +179,11 @@ impl<'a> PipelineClient<'a> {
         }
         self.release(relay);
         needs_flush
+    }
+
+    /// Runs `work`, which may return a session to the pool, and so wake other relays.
+    fn with<T>(&self, work: impl FnOnce(&mut Pipelines, &mut Router) -> T) -> T {
+        self.proxy.with_router(|router| self.proxy.pipelines.with(|machine| work(machine, router)))
     }
 
     fn woken(&self) -> impl Future<Output = ()> {
@@ -172,7 +196,7 @@ impl<'a> PipelineClient<'a> {
 
 impl Drop for PipelineClient<'_> {
     fn drop(&mut self) {
-        self.proxy.pipelines.with(|machine| machine.remove_client(self.handle));
+        self.with(|machine, router| machine.remove_client(self.handle, router));
         self.proxy.pipelines.tasks.borrow_mut()[self.handle.index()] = Task::default();
     }
 }

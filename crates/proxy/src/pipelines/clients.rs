@@ -1,23 +1,26 @@
 //! Each client's state in auto-pipelining.
 //!
-//! The states are kept in one dense table, so a shared read touches little memory.
+//! The states are kept in one dense table, so a shared request touches little memory.
 
 use std::{mem, time::Duration};
 
 use bytes::{Bytes, BytesMut};
 
-use crate::RelayId;
+use crate::{
+    relay::Access,
+    sessions::{Claim, RelayId},
+};
 
 /// Identifies a client of [`Pipelines`](super::Pipelines).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClientHandle(usize);
 
-/// Invariant: `own_reads` counts the clients in [`State::OwnRead`].
+/// Invariant: `waiting` counts the clients in [`State::OwnRequest`], by their access.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
     clients: Vec<Client>,
     free: Vec<ClientHandle>,
-    own_reads: usize,
+    waiting: [usize; 2],
     woken: Vec<ClientHandle>,
 }
 
@@ -32,33 +35,41 @@ pub(super) enum State {
     /// The client's own relay is in charge.
     #[default]
     Own,
-    /// The client's own relay is waiting for a read that a pipeline might have carried.
-    OwnRead,
+    /// The client's own relay is waiting for a request that a pipeline might have carried.
+    OwnRequest(Access),
     Idle(Admission),
-    Shared(Admission, Read),
+    Shared(Admission, Request),
 }
 
-/// A client's admission to a pipeline.
+/// A client's admission to the pipelines.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Admission {
-    pub(super) pipeline: RelayId,
+    /// The client's pipeline for each [`Access`].
+    pub(super) pipelines: [Option<RelayId>; 2],
     pub(super) until: Duration,
     /// The time of the client's latest request.
-    pub(super) read_at: Duration,
+    pub(super) received_at: Duration,
 }
 
 #[derive(Debug)]
-pub(super) struct Read {
-    /// The read's place in its pipeline.
+pub(super) struct Request {
+    pub(super) pipeline: RelayId,
+    /// The request's place in its pipeline.
     pub(super) number: u64,
-    pub(super) request: BytesMut,
+    /// The request as the client has sent it.
+    pub(super) input: BytesMut,
+    /// Set for a write.
+    pub(super) claim: Option<Claim>,
     pub(super) outcome: Option<Outcome>,
 }
 
 #[derive(Debug)]
 pub(super) enum Outcome {
     Reply(Bytes),
-    HandedBack,
+    /// The request has had no effect, and never will.
+    Refused,
+    /// The pipeline has stopped waiting for the request, which may still execute.
+    Unknown,
 }
 
 impl ClientHandle {
@@ -77,10 +88,11 @@ impl Clients {
         ClientHandle(self.clients.len() - 1)
     }
 
-    pub(super) fn remove(&mut self, handle: ClientHandle) {
-        self.set(handle, State::Own);
+    /// Returns the client's last state.
+    pub(super) fn remove(&mut self, handle: ClientHandle) -> State {
         self.pause(handle, Duration::ZERO);
         self.free.push(handle);
+        self.set(handle, State::Own)
     }
 
     pub(super) fn state(&self, handle: ClientHandle) -> &State {
@@ -89,14 +101,19 @@ impl Clients {
 
     /// Returns the previous state.
     pub(super) fn set(&mut self, handle: ClientHandle, state: State) -> State {
-        self.own_reads += usize::from(matches!(state, State::OwnRead));
+        if let State::OwnRequest(access) = state {
+            self.waiting[access as usize] += 1;
+        }
         let earlier = mem::replace(&mut self.clients[handle.0].state, state);
-        self.own_reads -= usize::from(matches!(earlier, State::OwnRead));
+        if let State::OwnRequest(access) = earlier {
+            self.waiting[access as usize] -= 1;
+        }
         earlier
     }
 
-    pub(super) fn own_reads(&self) -> usize {
-        self.own_reads
+    /// Number of clients whose own relays are waiting for such a request.
+    pub(super) fn waiting(&self, access: Access) -> usize {
+        self.waiting[access as usize]
     }
 
     pub(super) fn pause(&mut self, handle: ClientHandle, until: Duration) {
@@ -107,12 +124,12 @@ impl Clients {
         now < self.clients[handle.0].paused_until
     }
 
-    /// Ends a pipeline's read, unless its client has moved on or has been replaced by another.
+    /// Ends a pipeline's request, unless its client has moved on or has been replaced by another.
     pub(super) fn finish(&mut self, handle: ClientHandle, pipeline: RelayId, number: u64, outcome: Outcome) {
-        if let State::Shared(admission, read) = &mut self.clients[handle.0].state
-            && (admission.pipeline, read.number) == (pipeline, number)
+        if let State::Shared(_, request) = &mut self.clients[handle.0].state
+            && (request.pipeline, request.number) == (pipeline, number)
         {
-            read.outcome = Some(outcome);
+            request.outcome = Some(outcome);
             self.woken.push(handle);
         }
     }

@@ -152,14 +152,17 @@ impl Hangup {
     pub(super) fn new(lanes: &Lanes, client: &Client, now: Duration) -> Hangup {
         Hangup {
             closed: Stamp(now, Some(client.id())),
-            has_timed_out: lanes
-                .requests(client)
-                .any(|request| request.wants_reply && request.received_at + CLIENT_TIMEOUT_MIN <= now),
+            has_timed_out: lanes.requests(client).any(|request| has_timed_out(request, now)),
             passed: None,
             budget: Budget::Left { time: ABANDONED_TIME_MAX, counted_at: now },
             writes_end: None,
             shards: Vec::new(),
         }
+    }
+
+    /// Records a write that a shared pipeline still had when the client closed.
+    pub(super) fn on_shared_write(&mut self, write: &PendingRequest) {
+        self.has_timed_out |= has_timed_out(write, self.closed.0);
     }
 
     /// Decides whether the client's writes may go on. If so, moves the barriers to their shards.
@@ -304,6 +307,10 @@ fn may_write_past_down_shard(lanes: &Lanes, client: &Client, router: &Router) ->
             || lanes.requests(client).any(may_move)
             || lanes.active().queue().first().is_some_and(is_fan_out_write))
         && router.shards().any(|shard| shard.is_down() && is_awaited(shard.id()))
+}
+
+fn has_timed_out(request: &PendingRequest, closed_at: Duration) -> bool {
+    request.wants_reply && request.received_at + CLIENT_TIMEOUT_MIN <= closed_at
 }
 
 fn is_write(request: &PendingRequest) -> bool {

@@ -185,6 +185,10 @@ impl Client {
     pub(super) fn sharing(&self) -> &Eligibility {
         &self.sharing
     }
+
+    pub(super) fn sharing_mut(&mut self) -> &mut Eligibility {
+        &mut self.sharing
+    }
 }
 
 // Admission.
@@ -245,7 +249,11 @@ impl Client {
     /// Parses the next request, which the caller must add to the inbox or a lane.
     #[inline]
     pub(super) fn next_request(&mut self, env: &Env) -> Option<PendingRequest> {
+        let overlaps = self.unanswered() > 0 && self.intake.received_at() < env.now;
         let mut request = self.intake.next(&mut self.buffers.from_client, &mut self.lifecycle, env)?;
+        if overlaps {
+            self.sharing.on_overlap(env.now);
+        }
         if !self.login.is_done() && is_word(&request.words, 0, PROXY) {
             request.answer(NO_AUTH);
         }
@@ -265,14 +273,18 @@ impl Client {
         self.inbox.push(request);
     }
 
-    /// Resumes after reads that bypassed the relay, the last of which arrived at `read_at`. If that
-    /// read is `unanswered`, it goes back to the front of the input.
-    pub(super) fn on_sharing_ended(&mut self, read_at: Duration, unanswered: Option<BytesMut>) {
-        self.intake.on_shared_read(read_at, unanswered.is_some());
+    /// See [`Relay::on_sharing_ended`](super::Relay::on_sharing_ended).
+    pub(super) fn on_sharing_ended(&mut self, received_at: Duration, unanswered: Option<BytesMut>) {
+        self.intake.on_shared_request(received_at, unanswered.is_some());
         if let Some(mut input) = unanswered {
             input.extend_from_slice(&self.buffers.from_client);
             self.buffers.from_client = input;
         }
+    }
+
+    /// Gives a position to a write that a shared pipeline has handed back.
+    pub(super) fn resume_write(&mut self, words: Vec<Bytes>) -> PendingRequest {
+        self.intake.insert(words, self.intake.received_at())
     }
 
     /// Replaces the inbox's first request by one for each of its slots.
@@ -309,7 +321,7 @@ impl Client {
     #[inline]
     pub(super) fn finish(&mut self, request: &mut PendingRequest, replies: &[Bytes], env: &mut Env) {
         let may_be_recorded = request.may_be_recorded();
-        self.sharing.on_reply(request, &replies[0], env.now);
+        self.sharing.on_reply(request, &replies[0], env);
         if !env.router.is_unsharded() && !is_error(&replies[0]) && replies[0] != QUEUED {
             self.scripts.on_executed(request, env.router);
         }

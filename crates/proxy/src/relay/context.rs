@@ -40,7 +40,7 @@ pub(crate) struct Context {
     has_redirect: bool,
 }
 
-/// The part of a [`Context`] that determines the reply to a read.
+/// The part of a [`Context`] that determines the result of a shared request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Identity {
     login: Vec<Bytes>,

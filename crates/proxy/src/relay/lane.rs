@@ -44,6 +44,7 @@ use super::{
 use crate::{
     Router,
     barriers::{Barrier, Stamp},
+    sessions::Claim,
 };
 
 /// A client's requests, link and session for one shard. A lane doesn't know about other lanes.
@@ -175,6 +176,11 @@ impl Lane {
         }
         self.push(request, client, env);
         self.skip_visit_if_down(client, env);
+    }
+
+    /// See [`Outbox::resume_write`].
+    pub(super) fn resume_write(&mut self, write: PendingRequest, claim: Option<Claim>) {
+        self.outbox.resume_write(write, claim);
     }
 
     /// Opens the link if it's needed, and sends the requests that needn't wait.
@@ -525,6 +531,8 @@ impl Lane {
             },
             (Cause::Deferred, Some(_)) => self.on_deferred(client, env.now),
             (Cause::SessionExpired, Some(_)) => self.on_session_expired(client, env),
+            // The later write is another client's, so this one can start over in its own session.
+            (Cause::Overtaken, Some(_)) if self.outbox.has_shared_write() => self.outbox.restart_first(),
             (Cause::Overtaken, Some(_)) => self.on_reply(OVERTAKEN, client, env),
             // An earlier attempt may have been executed, and no attempt can tell.
             (Cause::Rejected, Some(_)) if first.may_be_executed() => {

@@ -38,6 +38,8 @@ pub struct Counts {
     pub failed_requeues: u64,
     /// Reads that were answered through a pipeline shared with other clients.
     pub pipelined_reads: u64,
+    /// Writes that were answered through a pipeline shared with other clients.
+    pub pipelined_writes: u64,
 }
 
 impl Default for Counts {
@@ -54,6 +56,7 @@ impl Default for Counts {
             requeued_elements: 0,
             failed_requeues: 0,
             pipelined_reads: 0,
+            pipelined_writes: 0,
         }
     }
 }
@@ -188,6 +191,11 @@ impl Router {
                 "pipelined_reads_total",
                 "Reads that shared a pipeline with other clients",
                 counts.pipelined_reads,
+            ),
+            (
+                "pipelined_writes_total",
+                "Writes that shared a pipeline with other clients",
+                counts.pipelined_writes,
             ),
         ] {
             family(name, help, vec![(Vec::new(), value)]);

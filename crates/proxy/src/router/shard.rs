@@ -403,9 +403,9 @@ impl Shard {
 
     fn on_call_reply(&mut self, call: Call, reply: Reply, now: Duration, shared: &mut Shared) {
         let Shared { journal, counts, .. } = shared;
-        if let Call::Requeue(session, _) | Call::Close(session) = call
-            && self.barriers.is_fencing(session)
-        {
+        let is_fence = matches!(call, Call::Requeue(session, _) | Call::Close(session)
+            if self.barriers.is_fencing(session) || self.sessions.is_fencing(session));
+        if is_fence {
             // The connections behind the barrier must see the abandoned write, if it was executed.
             self.local_reads.on_change();
         }
@@ -465,9 +465,10 @@ impl Shard {
             }
             (Call::Close(session), Disposition::Result(_) | Disposition::SessionExpired(_)) => {
                 // After a redirected requeue, the entry belongs to another shard.
-                if self.barriers.is_fencing(session) {
+                if is_fence {
                     journal.remove(session);
                 }
+                self.sessions.on_closed(session);
                 self.barriers.on_session_closed(session);
             }
             (

@@ -387,7 +387,7 @@ impl World {
     }
 
     fn advance_relay(&mut self, application: usize) {
-        if self.serve_shared_read(application) {
+        if self.serve_shared_request(application) {
             return;
         }
         let (now_us, now) = (self.now, Duration::from_micros(self.now));
@@ -413,7 +413,7 @@ impl World {
         let handle = *socket.handle.get_or_insert_with(|| pipelines.add_client());
         if is_done {
             relay.end(now, router);
-            pipelines.remove_client(handle);
+            pipelines.remove_client(handle, router);
             relays.remove(&application);
             sockets.remove(&application);
         } else if *phase == Phase::Serving {

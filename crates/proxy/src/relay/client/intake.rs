@@ -132,16 +132,16 @@ impl Intake {
         Some(request)
     }
 
-    /// Creates an internal request, ordered before the client's next request.
+    /// Creates a request that isn't in the input, ordered before the client's next request.
     pub(super) fn insert(&mut self, words: Vec<Bytes>, now: Duration) -> PendingRequest {
         let (kind, policy) = Kind::of(&words);
         self.count += 1;
         PendingRequest { position: self.count - 1, policy, ..PendingRequest::new(words, kind, now) }
     }
 
-    /// Records a read that bypassed the relay, so that a drain doesn't take the client for idle. If
-    /// the read is handed back, it keeps its arrival time as the next request.
-    pub(super) fn on_shared_read(&mut self, received_at: Duration, is_handed_back: bool) {
+    /// Records a request that bypassed the relay, so that a drain doesn't take the client for idle.
+    /// If it's handed back in the input, it keeps its arrival time as the next request.
+    pub(super) fn on_shared_request(&mut self, received_at: Duration, is_handed_back: bool) {
         self.received_at = received_at;
         if is_handed_back {
             self.held_since = Some(received_at);

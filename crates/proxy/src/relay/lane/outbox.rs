@@ -4,6 +4,8 @@
 //!   session executes sequence numbers in order and exactly once.
 //! - A write isn't sent until the reads before it are answered, so a retried read can't observe a
 //!   later write. A small read between writes is numbered instead.
+//! - A write from a shared pipeline keeps its number in the shared session, and is retried alone.
+//!   Another client's write may have overtaken it there, in which case it gets a new number.
 //! - After a split, numbered requests may be back in the client's inbox, so the methods that change
 //!   sequence numbers take the inbox too.
 
@@ -15,7 +17,7 @@ use pontoon_resp::cluster::ShardId;
 
 use super::{
     reads::{CatchUp, ReadNumbering},
-    session::Session,
+    session::{Fate, Session},
 };
 use crate::{
     Router,
@@ -28,7 +30,7 @@ use crate::{
         queue::{Dispatch, InFlight, Queue},
         request::{PendingRequest, Progress, Scope},
     },
-    sessions::Need,
+    sessions::{Claim, Need},
 };
 
 /// The requests that one shard has yet to answer, whether or not they have been sent.
@@ -75,6 +77,17 @@ impl Outbox {
         self.queue.push(request);
     }
 
+    /// Takes over a write from a shared pipeline. With a claim, it may have been executed.
+    pub(super) fn resume_write(&mut self, mut write: PendingRequest, claim: Option<Claim>) {
+        assert!(self.queue.is_empty() && matches!(self.session, Session::None), "a busy client has shared");
+        if let Some(claim) = claim {
+            write.seq = Some(claim.seq);
+            write.progress = Progress::Uncertain(write.received_at);
+            self.session = Session::Shared(claim, Fate::Pending);
+        }
+        self.queue.push(write);
+    }
+
     /// Removes the first request, and acknowledges its sequence number.
     #[inline]
     pub(super) fn pop(&mut self, router: &mut Router) -> PendingRequest {
@@ -118,6 +131,7 @@ impl Outbox {
         client: &Client,
         env: &mut Env,
     ) {
+        self.session.settle(Some(client.id()), self.shard, env.router);
         let needs_session = self.send_requests(link, began_at, client, env);
         if !needs_session && !self.session.is_undecided() && !matches!(self.session, Session::None) {
             self.session.end(env.router.shard_mut(self.shard));
@@ -144,7 +158,8 @@ impl Outbox {
         let context = client.context();
         let may_number = |read: &PendingRequest| self.read_numbering.allows(read, context, env.now);
         // A refusal leaves the outcome of the requests behind it uncertain, so don't pipeline them.
-        let may_pipeline = !env.router.shard(self.shard).is_blocked_by_long_write(env.now);
+        let may_pipeline = !env.router.shard(self.shard).is_blocked_by_long_write(env.now)
+            && !self.session.has_shared_write();
         while link.takes_request(self.queue.sent())
             && (may_pipeline || self.queue.sent() == 0)
             && let Some((request, dispatch)) =
@@ -236,7 +251,16 @@ impl Outbox {
 impl Outbox {
     /// Whether a write is waiting for the pool to provide a session.
     pub(super) fn awaits_session(&self) -> bool {
-        matches!(self.session, Session::Wanted(_))
+        match self.session {
+            Session::Wanted(_) => true,
+            Session::Fencing(_) => self.queue.sent() == 0,
+            _ => false,
+        }
+    }
+
+    /// Whether the first request has its number from a shared pipeline.
+    pub(super) fn has_shared_write(&self) -> bool {
+        self.session.has_shared_write()
     }
 
     /// Whether a server may still execute one of the session's writes.
@@ -307,6 +331,7 @@ impl Outbox {
     /// Returns the session to the router. If a write may still execute, the router fences the
     /// session, and connections that came after `closed` wait for that.
     pub(super) fn end_session(&mut self, closed: Stamp, router: &mut Router) {
+        self.session.settle(None, self.shard, router);
         if self.session.is_undecided() {
             self.session.fence(closed, router.shard_mut(self.shard));
             router.ask_for_step();

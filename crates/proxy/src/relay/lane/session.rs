@@ -14,7 +14,7 @@ use crate::{
     journal::Journal,
     relay::request::PendingRequest,
     router::Shard,
-    sessions::{Need, PooledSession, RelayId, Ticket},
+    sessions::{Claim, Need, PooledSession, RelayId, Ticket},
 };
 
 #[derive(Debug, Default)]
@@ -30,16 +30,42 @@ pub(super) enum Session {
     Kept(PooledSession),
     /// The last write is a pop whose client won't get the reply. The router will requeue it.
     Abandoned(PooledSession),
+    /// The first request is a write that a shared pipeline has handed back with its number.
+    Shared(Claim, Fate),
+    /// The outcome of a shared write is unknown. Later writes wait until its session is closed.
+    Fencing(SessionId),
+}
+
+/// What the lane has learned about a shared write. [`Session::settle`] tells the pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    Pending,
+    /// The write has its reply, or can never execute under this number.
+    Decided,
+    /// The client was told that the outcome is unknown.
+    Unknown,
 }
 
 impl Session {
     pub(super) fn has_writes_in_flight(&self) -> bool {
         matches!(self, Session::InUse(pooled) | Session::Kept(pooled) if pooled.ack < pooled.next)
+            || self.has_shared_write()
+    }
+
+    pub(super) fn has_shared_write(&self) -> bool {
+        matches!(self, Session::Shared(_, Fate::Pending))
     }
 
     /// Whether a server may still execute a write of this session.
     pub(super) fn is_undecided(&self) -> bool {
-        self.has_writes_in_flight() || matches!(self, Session::Kept(_) | Session::Abandoned(_))
+        self.has_writes_in_flight()
+            || matches!(
+                self,
+                Session::Kept(_)
+                    | Session::Abandoned(_)
+                    | Session::Shared(_, Fate::Unknown)
+                    | Session::Fencing(_)
+            )
     }
 
     /// Returns the session id, sequence number and acknowledgement for a write, which keeps its
@@ -53,6 +79,14 @@ impl Session {
         router: &mut Router,
     ) -> Option<(SessionId, Seq, Seq)> {
         let known = request.seq;
+        if let Session::Shared(claim, _) = self {
+            assert_eq!(known, Some(claim.seq), "a shared session gets no other write of the lane");
+            let ack = match planted(Mutant::SharedRetryAcknowledgesOthers) {
+                true => claim.seq,
+                false => router.shard(shard).sessions.ack_for(claim),
+            };
+            return Some((claim.session, claim.seq, ack));
+        }
         assert!(known.is_none() || self.pooled().is_some(), "a write's number has outlived its session");
         if let Need::Pop(_) = need
             && let Session::InUse(pooled) = self
@@ -74,7 +108,7 @@ impl Session {
             Session::Wanted(ticket) => {
                 *self = sessions.fetch(ticket).map_or_else(Session::Wanted, Session::InUse)
             }
-            Session::InUse(_) | Session::Kept(_) | Session::Abandoned(_) => {}
+            _ => {}
         }
         let PooledSession { session, ack, next, ends_with_pop } = self.pooled()?;
         let seq = known.unwrap_or(*next);
@@ -114,23 +148,49 @@ impl Session {
 
     /// Records that the requests up to this number have ended.
     pub(super) fn acknowledge(&mut self, seq: Option<Seq>) {
-        if let Some(pooled) = self.pooled()
-            && let Some(seq) = seq
-        {
-            pooled.ack = Seq(seq.0 + 1);
+        if let Some(seq) = seq {
+            self.acknowledge_below(Some(Seq(seq.0 + 1)));
         }
     }
 
     /// Acknowledges all requests before `unanswered`, or every request if it is `None`.
     pub(super) fn acknowledge_below(&mut self, unanswered: Option<Seq>) {
-        if let Some(pooled) = self.pooled() {
-            pooled.ack = unanswered.unwrap_or(pooled.next);
+        match self {
+            Session::InUse(pooled) | Session::Kept(pooled) => pooled.ack = unanswered.unwrap_or(pooled.next),
+            Session::Shared(claim, fate @ Fate::Pending) if unanswered != Some(claim.seq) => {
+                *fate = Fate::Decided;
+            }
+            _ => {}
         }
     }
 
     pub(super) fn keep(&mut self) {
         *self = match mem::take(self) {
             Session::InUse(pooled) => Session::Kept(pooled),
+            Session::Shared(claim, Fate::Pending) => Session::Shared(claim, Fate::Unknown),
+            other => other,
+        };
+    }
+
+    /// Gives up the claim of a shared write that has ended. If that write may still execute,
+    /// `waiter` is woken once later writes may follow.
+    #[inline]
+    pub(super) fn settle(&mut self, waiter: Option<RelayId>, shard: ShardId, router: &mut Router) {
+        if !matches!(self, Session::Shared(..) | Session::Fencing(_)) {
+            return;
+        }
+        let sessions = &mut router.shard_mut(shard).sessions;
+        *self = match mem::take(self) {
+            Session::Shared(claim, Fate::Decided) => {
+                sessions.decide(claim);
+                Session::None
+            }
+            Session::Shared(claim, Fate::Unknown) => {
+                let session = claim.session;
+                sessions.abandon(claim, waiter);
+                Session::Fencing(session)
+            }
+            Session::Fencing(session) if !sessions.is_fencing(session) => Session::None,
             other => other,
         };
     }
@@ -145,6 +205,9 @@ impl Session {
         if let Some(pooled) = self.pooled() {
             shard.sessions.forget(pooled.session);
             *self = Session::None;
+        } else if let Session::Shared(claim, fate) = self {
+            shard.sessions.forget(claim.session);
+            *fate = Fate::Decided;
         }
     }
 
@@ -159,6 +222,11 @@ impl Session {
                 shard.sessions.close(pooled.session);
                 shard.barriers.begin_fence(pooled.session, closed);
             }
+            Session::Shared(claim, _) => {
+                shard.barriers.begin_fence(claim.session, closed);
+                shard.sessions.abandon(claim, None);
+            }
+            Session::Fencing(session) => shard.barriers.begin_fence(session, closed),
             Session::None | Session::Wanted(_) => unreachable!("only an undecided write is fenced"),
         }
     }
@@ -169,7 +237,9 @@ impl Session {
             Session::None => {}
             Session::Wanted(ticket) => shard.sessions.withdraw(ticket),
             Session::InUse(pooled) => shard.sessions.release(pooled),
-            Session::Kept(_) | Session::Abandoned(_) => unreachable!("an undecided write is fenced"),
+            Session::Kept(_) | Session::Abandoned(_) | Session::Shared(..) | Session::Fencing(_) => {
+                unreachable!("an undecided write is fenced")
+            }
         }
     }
 

@@ -11,11 +11,17 @@ use crate::trace::trace;
 impl World {
     /// Draws thresholds that the few clients of a run can reach.
     pub fn draw_pipeline_limits(&mut self) -> PipelineLimits {
-        let [pause, own_read_interval] =
+        let [pause, own_request_interval] =
             [(); 2].map(|()| Duration::from_millis(*self.rng.pick(&[30, 200, 1_000, 5_000])));
-        let (readers_min, pipelines_max) =
-            (*self.rng.pick(&[0, 0, 0, 1, 2]), *self.rng.pick(&[1, 4, 16, 16]));
-        let limits = PipelineLimits { readers_min, pause, own_read_interval, pipelines_max };
+        let [readers_min, writers_min] = [(); 2].map(|()| *self.rng.pick(&[0, 0, 0, 1, 2]));
+        let limits = PipelineLimits {
+            readers_min,
+            writers_min,
+            pause,
+            writer_pause: Duration::from_millis(*self.rng.pick(&[0, 0, 100, 60_000])),
+            own_request_interval,
+            pipelines_max: *self.rng.pick(&[1, 4, 16, 16]),
+        };
         trace!(self, "the proxy has {limits:?}");
         limits
     }
@@ -25,9 +31,14 @@ impl World {
         self.proxy().router.counts().pipelined_reads
     }
 
-    /// Reads a client's input, and returns whether the client is now waiting for a shared read.
+    /// The number of writes that the current proxy's pipelines have answered.
+    pub fn shared_writes(&mut self) -> u64 {
+        self.proxy().router.counts().pipelined_writes
+    }
+
+    /// Reads a client's input, and returns whether the client is now waiting for a shared request.
     /// Otherwise its own relay is in charge.
-    pub(super) fn serve_shared_read(&mut self, application: usize) -> bool {
+    pub(super) fn serve_shared_request(&mut self, application: usize) -> bool {
         let now = Duration::from_micros(self.now);
         let Proxy { relays, sockets, pipelines, router, phase, .. } = self.proxy();
         let (Some((relay, _)), Some(socket)) = (relays.get_mut(&application), sockets.get_mut(&application))
@@ -41,20 +52,20 @@ impl World {
             || !matches!(phase, Phase::Serving | Phase::Draining(_))
             || pipelines.serve(handle, relay, now, router) != Sharing::Waiting
         {
-            pipelines.release(handle, relay);
+            pipelines.release(handle, relay, router);
             return false;
         }
-        trace!(self, "a{application} waits for a shared read");
+        trace!(self, "a{application} waits for a shared request");
         self.schedule_pipelines();
         true
     }
 
     pub(super) fn stop_sharing(&mut self, application: usize) {
-        let Proxy { relays, sockets, pipelines, .. } = self.proxy();
+        let Proxy { relays, sockets, pipelines, router, .. } = self.proxy();
         if let Some((relay, _)) = relays.get_mut(&application)
             && let Some(handle) = sockets.get(&application).and_then(|socket| socket.handle)
         {
-            pipelines.release(handle, relay);
+            pipelines.release(handle, relay, router);
         }
     }
 
@@ -72,7 +83,8 @@ impl World {
     }
 
     pub(super) fn advance_pipelines(&mut self) {
-        let (now, before) = (Duration::from_micros(self.now), self.shared_reads());
+        let now = Duration::from_micros(self.now);
+        let before = [self.shared_reads(), self.shared_writes()];
         let Proxy { pipelines, router, sockets, .. } = self.proxy();
         pipelines.advance(now, router);
         let client_at =
@@ -82,9 +94,10 @@ impl World {
             |end: LinkEnd| (Owner::Pipeline(end.id), end.server.address.clone(), end.to_server.split());
         let links = pipelines.links().map(take).collect();
         self.follow_links(|owner| matches!(owner, Owner::Pipeline(_)), links);
-        let answered = self.shared_reads() - before;
-        self.counts.add("shared reads", answered);
-        self.counts.add("shared reads handed back", (woken.len() as u64).saturating_sub(answered));
+        let [reads, writes] = [self.shared_reads() - before[0], self.shared_writes() - before[1]];
+        self.counts.add("shared reads", reads);
+        self.counts.add("shared writes", writes);
+        self.counts.add("shared requests handed back", (woken.len() as u64).saturating_sub(reads + writes));
         for application in woken {
             self.schedule(0, Event::Proxy(ProxyEvent::Advance(application)));
         }

@@ -63,6 +63,7 @@ impl World {
             self.schedule(SECOND, Event::Proxy(ProxyEvent::Redirect(Box::default())));
         }
         self.add_readers();
+        self.add_writers();
         for kind in [Kind::Bystander, Kind::ImpatientWorker, Kind::Misbehaving] {
             if is_calm || self.needs_login() || self.rng.chance(0.5) {
                 self.schedule(2 * SECOND, Event::Proxy(ProxyEvent::Arrival(kind)));

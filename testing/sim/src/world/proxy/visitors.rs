@@ -5,6 +5,7 @@ mod cache_users;
 mod impatient_workers;
 mod misbehaving;
 mod readers;
+mod writers;
 
 use std::collections::BTreeMap;
 
@@ -19,6 +20,7 @@ use self::{
     impatient_workers::ImpatientWorker,
     misbehaving::Misbehaving,
     readers::Reader,
+    writers::Writer,
 };
 use super::{Event, Proxy, ProxyEvent, World, random_runs::ISOLATION, sockets::Socket};
 use crate::{
@@ -48,11 +50,12 @@ pub(crate) enum Kind {
     ImpatientWorker,
     Misbehaving,
     Reader,
+    Writer,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A cache user or a reader sends its next pipeline.
+    /// A cache user, a reader or a writer sends its next pipeline.
     Send,
     StopReading,
     HalfClose,
@@ -68,6 +71,7 @@ enum Visitor {
     ImpatientWorker(ImpatientWorker),
     Misbehaving(Misbehaving),
     Reader(Reader),
+    Writer(Writer),
 }
 
 impl Visitors {
@@ -84,8 +88,12 @@ impl World {
         let pause_us = self.rng.below(if let Kind::ImpatientWorker = kind { 200 * MS } else { 600 * MS });
         self.schedule(pause_us, Event::Proxy(ProxyEvent::Arrival(kind)));
         let id = FIRST + self.proxy().visitors.arrivals;
-        // Readers are counted separately, because they stay longer and would crowd out the others.
-        let competes = |other: &&Visitor| matches!(other, Visitor::Reader(_)) == matches!(kind, Kind::Reader);
+        // Readers and writers are counted separately, because they would crowd out the others.
+        let competes = |other: &&Visitor| match other {
+            Visitor::Reader(_) => matches!(kind, Kind::Reader),
+            Visitor::Writer(_) => matches!(kind, Kind::Writer),
+            _ => !matches!(kind, Kind::Reader | Kind::Writer),
+        };
         if self.awaits_next_proxy(id)
             || self.proxy().visitors.connected.values().filter(competes).count() >= CONNECTED_MAX
         {
@@ -96,6 +104,7 @@ impl World {
             Kind::CacheUser => Visitor::CacheUser(self.connect_cache_user(id)),
             Kind::ImpatientWorker => Visitor::ImpatientWorker(self.connect_impatient_worker(id)),
             Kind::Reader => Visitor::Reader(self.connect_reader(id)),
+            Kind::Writer => Visitor::Writer(self.connect_writer(id)),
             Kind::Misbehaving => Visitor::Misbehaving(self.connect_misbehaving(id)),
         };
         trace!(self, "a{id} arrives: {visitor:?}");
@@ -110,6 +119,7 @@ impl World {
         match (self.proxy().visitors.connected.get_mut(&id), step) {
             (None, _) => return,
             (Some(Visitor::Reader(_)), Step::Send) => return self.send_as_reader(id),
+            (Some(Visitor::Writer(_)), Step::Send) => return self.send_as_writer(id),
             (_, Step::Send) => return self.send_as_cache_user(id),
             (_, Step::StopReading) => return self.stop_reading(id),
             (Some(visitor), Step::Deadline) => {
@@ -141,6 +151,7 @@ impl World {
                 Visitor::CacheUser(own) => self.on_cache_user_reply(id, own, &reply),
                 Visitor::ImpatientWorker(own) => self.on_impatient_reply(id, own, &reply),
                 Visitor::Reader(own) => self.on_reader_reply(id, own, &reply),
+                Visitor::Writer(own) => self.on_writer_reply(id, own, &reply),
                 Visitor::Misbehaving(own) => own.on_reply(id, &reply),
             }?;
         }
@@ -148,6 +159,7 @@ impl World {
             _ if !is_closed => drop(self.proxy().visitors.connected.insert(id, visitor)),
             Visitor::Bystander(own) if !own.is_served() => self.check_proxy_close(id)?,
             Visitor::Reader(own) if !own.is_served() => self.check_proxy_close(id)?,
+            Visitor::Writer(own) if !own.is_served() => self.check_proxy_close(id)?,
             Visitor::CacheUser(own) if !own.is_served() => self.check_proxy_close(id)?,
             _ => {}
         }
