@@ -3,40 +3,38 @@
 //! - The lane drops its link if the link breaks, the server refuses a request, or the router leaves
 //!   the server. On the next link, it restores the [`context`] and resends its [`outbox`].
 //! - A working link is replaced by a [`failover`] when a request stalls or a better route appears.
-//! - Only a notice can report a failed attempt. An ordinary reply is always final.
-//! - Once the [`deadline`] has passed, the lane fails its requests. In a sharded cluster, the
-//!   connection stays open where possible, so that requests for other shards can proceed.
+//! - Only a notice can report [`refusals`] and other failed attempts. A reply is always final.
+//! - Once the [`deadline`] has passed, the lane fails its requests. In a sharded cluster, an
+//!   [`outage`] leaves the connection open where possible, so that other shards remain usable.
 
 mod context;
 mod deadline;
 mod failover;
+mod outage;
 mod outbox;
 mod reads;
+mod refusals;
 mod session;
 
 use std::{mem, time::Duration};
 
 use bytes::Bytes;
 use pontoon_connection::protocol::{Cause, Notice, ReportedState};
-use pontoon_kv::{
-    CommandError,
-    registry::{Reach, RequestPolicy},
-};
-use pontoon_resp::cluster::{Moved, ShardId, Slot};
+use pontoon_resp::cluster::{ShardId, Slot};
 
 use self::{
     context::{Cursor, LaneContext},
     deadline::Deadline,
     failover::{Failover, Handover, LaneView},
     outbox::Outbox,
+    refusals::{RefusedAttempt, Verdict},
 };
 use super::{
     client::Client,
     context::Transaction,
     env::Env,
-    frames::{NOT_READY, OK, OVERTAKEN, UNKNOWN, error_frame, is_error, unavailable},
+    frames::{NOT_READY, error_frame, is_error, unavailable},
     link::{HeldFrames, Link, LinkEnd, Received},
-    placement::Placement,
     queue::{InFlight, Queue},
     request::{Kind, PendingRequest, Progress, Scope},
     words::is_word,
@@ -139,10 +137,10 @@ impl Lane {
             }
         }
         let Some(first) = self.queue().first().filter(|first| !self.waits_for_data(first)) else { return };
-        if shard.is_dead() && !self.awaits_long_write(env) {
+        if shard.is_dead() && !outage::awaits_long_write(&self.outbox, env) {
             self.give_up(client, env);
         } else if shard.is_down()
-            && self.may_use_any_shard(first, pin)
+            && outage::may_use_any_shard(first, self.queue(), pin)
             && env.router.shards().any(|other| !other.is_down())
         {
             self.drop_link(client, env.now);
@@ -243,7 +241,7 @@ impl Lane {
 
     /// Closes the link. The next one gets all unanswered requests again.
     pub(super) fn drop_link(&mut self, client: &mut Client, now: Duration) {
-        self.drop_link_after(InFlight::MayHaveRun, client, now);
+        self.outbox.drop_link(&mut self.link, InFlight::MayHaveRun, client, now);
     }
 
     /// Handles the loss of link `id`, if it belongs to this lane.
@@ -291,14 +289,6 @@ impl Lane {
         }
     }
 
-    /// Like [`drop_link`](Self::drop_link), when some requests are known not to have run.
-    fn drop_link_after(&mut self, in_flight: InFlight, client: &mut Client, now: Duration) {
-        if self.link.close(now) {
-            client.invalidate_cache();
-        }
-        self.outbox.rewind(in_flight);
-    }
-
     /// Closes the link, and asks the relay to close its client's connection.
     fn abort(&mut self, client: &mut Client, now: Duration) {
         self.drop_link(client, now);
@@ -312,7 +302,9 @@ impl Lane {
 
     #[cold]
     fn on_slow_request(&mut self, client: &mut Client, env: &mut Env) {
-        if self.deadline.has_passed(&self.outbox, &self.link, client, env) && !self.awaits_long_write(env) {
+        if self.deadline.has_passed(&self.outbox, &self.link, client, env)
+            && !outage::awaits_long_write(&self.outbox, env)
+        {
             self.give_up(client, env);
         } else {
             let (failover, lane) = self.failover_and_view(client);
@@ -424,7 +416,7 @@ impl Lane {
             }
             Notice::Evicted if self.failover.survives_eviction() => self.drop_link(client, env.now),
             Notice::Killed | Notice::Evicted => {
-                if holds_replies && !self.has_subscription_change() {
+                if holds_replies && !self.queue().has_subscription_change() {
                     self.finish_held(client, env);
                 }
                 self.abort(client, env.now);
@@ -517,98 +509,15 @@ impl Lane {
 
 // Attempts that the server has refused.
 impl Lane {
-    /// Handles the notice that the present attempt of the first request wasn't executed.
+    #[cold]
     fn on_refusal(&mut self, cause: Cause, error: &[u8], client: &mut Client, env: &mut Env) {
-        let first = self.queue().awaited().expect("a refusal has a request");
-        match (cause, first.seq) {
-            (Cause::Unavailable, _) | (Cause::OutsideWindow, Some(_)) => {
-                env.router.counts.refused_attempts += 1;
-                self.drop_link_after(InFlight::FirstRefused, client, env.now);
-            }
-            (Cause::Moved, _) => match Moved::parse(&String::from_utf8_lossy(error)) {
-                Some(Moved { slot, .. }) => self.on_moved(slot, client, env),
-                None => self.drop_link(client, env.now),
-            },
-            (Cause::Deferred, Some(_)) => self.on_deferred(client, env.now),
-            (Cause::SessionExpired, Some(_)) => self.on_session_expired(client, env),
-            // The later write is another client's, so this one can start over in its own session.
-            (Cause::Overtaken, Some(_)) if self.outbox.has_shared_write() => self.outbox.restart_first(),
-            (Cause::Overtaken, Some(_)) => self.on_reply(OVERTAKEN, client, env),
-            // An earlier attempt may have been executed, and no attempt can tell.
-            (Cause::Rejected, Some(_)) if first.may_be_executed() => {
-                env.router.counts.unknown_requests += 1;
-                self.outbox.keep_session();
-                self.on_reply(UNKNOWN, client, env);
-            }
-            // For an unnumbered request, a session error refers to the client's own session.
-            (Cause::Rejected, Some(_)) | (_, None) => self.on_reply(error_frame(error), client, env),
-        }
-    }
-
-    /// Redirects the first request to the shard that owns `slot`. Servers check the session before
-    /// the slot, so the request never was and never will be executed in this shard.
-    fn on_moved(&mut self, slot: Slot, client: &mut Client, env: &mut Env) {
-        if let Some(last) = slot.previous() {
-            env.router.on_last_slot(self.shard(), last);
-        }
-        let first = self.queue().awaited().expect("a refusal has a request");
-        if !first.scope.fans_out() && first.slot.is_some_and(|earlier| earlier != slot) {
-            // Each of two shards has named a slot of the other.
-            return self.on_reply(error_frame(CommandError::CROSS_SLOT.to_string().as_bytes()), client, env);
-        }
-        env.router.counts.refused_attempts += 1;
-        // Later writes wait in the session for the first one. But if an earlier link may have
-        // executed one, they all keep their numbers, and each must get its own answer here.
-        let keeps_numbers = (self.queue().iter().skip(1).chain(client.inbox().iter()))
-            .any(|later| later.shard == self.shard() && later.may_be_recorded());
-        if self.queue().sent() > 1 || first.kind.is_server_local() || self.transaction().is_open() {
-            self.link.set_failures(0);
-            let in_flight =
-                if keeps_numbers { InFlight::FirstRefused } else { InFlight::FirstAndNumberedRefused };
-            self.drop_link_after(in_flight, client, env.now);
-        }
-        self.outbox.restart_first();
-        if !keeps_numbers {
-            self.outbox.forget_numbers(client.inbox_mut());
-        }
-        let first = self.outbox.first_mut().expect("a refusal has a request");
-        if let Scope::Every(policy) = first.scope {
-            return client.on_visit_moved(self.outbox.pop(env.router), policy, slot, env);
-        }
-        first.slot = Some(slot);
-        self.hand_back(client);
-    }
-
-    /// Resends the first request as a plain read, which later writes wait for. Their current
-    /// sequence numbers can never execute, because the session receives no acknowledgement within
-    /// that range.
-    fn on_deferred(&mut self, client: &mut Client, now: Duration) {
-        self.outbox.on_deferred(client.intake().count(), now);
-        self.link.set_failures(0);
-        if self.queue().in_flight().any(|later| later.kind.is_server_local() || later.kind == Kind::Unknown) {
-            // The server may have executed later requests that change the state of the link.
-            self.drop_link_after(InFlight::FirstAndNumberedRefused, client, now);
-        } else {
-            let later = self.queue().in_flight().skip(1).filter(|later| later.kind != Kind::Proxy).count();
-            self.link.ignore_answers(later);
-            self.outbox.rewind(InFlight::FirstAndNumberedRefused);
-        }
-        self.outbox.forget_numbers(client.inbox_mut());
-    }
-
-    /// Fails the writes that the expired session may have executed. Outside a transaction, the
-    /// remaining requests continue in a new session.
-    fn on_session_expired(&mut self, client: &mut Client, env: &mut Env) {
-        // The session refuses the later writes of this link, too.
-        self.drop_link_after(InFlight::FirstAndNumberedRefused, client, env.now);
-        let last_lost = self.outbox.on_session_expired(client.inbox_mut(), env.router);
-        // A transaction must not go on without one of its commands.
-        let may_be_in_transaction = self.transaction().is_open()
-            || self.queue().iter().chain(client.inbox().iter()).any(|request| request.kind.is_server_local());
-        if may_be_in_transaction && last_lost.is_some() {
-            self.give_up(client, env);
-        } else {
-            self.outbox.fail_lost_writes(last_lost, client.inbox_mut(), env.router);
+        let Lane { outbox, link, context, .. } = self;
+        let attempt = RefusedAttempt { outbox, link, transaction: context.transaction(), client };
+        match attempt.resolve(cause, error, env) {
+            Verdict::Retry => {}
+            Verdict::Fail(error) => self.on_reply(error, client, env),
+            Verdict::HandBack => self.hand_back(client),
+            Verdict::GiveUp => self.give_up(client, env),
         }
     }
 
@@ -659,7 +568,7 @@ impl Lane {
     #[cold]
     fn give_up(&mut self, client: &mut Client, env: &mut Env) {
         self.refusal = Some(unavailable(self.shard(), env));
-        if env.router.is_unsharded() || self.has_subscription_change() {
+        if env.router.is_unsharded() || self.queue().has_subscription_change() {
             return self.refuse_all(client, env);
         }
         self.drop_link(client, env.now);
@@ -685,36 +594,8 @@ impl Lane {
     fn refuse_first(&mut self, error: Bytes, client: &mut Client, env: &mut Env) {
         let first = self.outbox.first_mut().expect("the caller has counted it");
         let kind = first.kind;
-        let has_shards = !env.router.is_unsharded();
-        // The commands that follow get the errors. Without `MULTI`, they might run in another
-        // shard.
-        let begins_transaction = kind == Kind::Multi && has_shards && !self.context.transaction().is_open();
-        let reply = match &first.progress {
-            Progress::Answered(reply) => reply.clone(),
-            _ if begins_transaction => OK,
-            _ if first.may_be_executed() => {
-                env.router.counts.unknown_requests += 1;
-                UNKNOWN
-            }
-            _ => {
-                env.router.counts.refused_requests += 1;
-                error
-            }
-        };
-        // After a failed `SELECT`, later commands would do something else than intended.
-        let may_change_context = kind == Kind::ServerLocal
-            && first.policy == RequestPolicy::AnyShard
-            && first.scope != Scope::Copy;
-        if may_change_context || kind.is_server_local() && !has_shards {
-            client.lifecycle_mut().close();
-            if has_shards {
-                client.lifecycle_mut().abort();
-            }
-        }
-        if first.subscribes() {
-            self.context.set_cursor(Cursor::Missed);
-        }
-        first.answer(reply.clone());
+        let begins_transaction = outage::begins_transaction(kind, &self.context, env.router);
+        let reply = outage::fail(first, error, &mut self.context, client, env.router);
         self.finish(&[reply], client, env);
         match kind {
             Kind::Multi if begins_transaction => self.context.transaction_mut().begin(),
@@ -723,36 +604,10 @@ impl Lane {
         }
     }
 
-    /// Lets a request such as `INFO` skip this shard while it is down.
     fn skip_visit_if_down(&mut self, client: &mut Client, env: &mut Env) {
-        if env.router.shard(self.shard()).is_down()
-            && let Some(first) = self.queue().first()
-            && first.scope.fans_out()
-            && matches!(first.policy, RequestPolicy::AllShards(Reach::Serving, _))
-            && env.router.shards().any(|shard| !shard.is_down())
-        {
+        if outage::skips_visit(&self.outbox, env.router) {
             self.refuse_all(client, env);
         }
-    }
-
-    fn may_use_any_shard(&self, first: &PendingRequest, pin: Option<Slot>) -> bool {
-        let has_exec = || self.queue().iter().any(|request| matches!(request.kind, Kind::Exec { .. }));
-        let must_stay = first.seq.is_some()
-            || self.has_subscription_change()
-            || matches!(Placement::of(first, pin), Placement::Slot(_))
-            || matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec();
-        !must_stay
-    }
-
-    /// Whether the lane has a write that may be in the log while the shard executes a long write.
-    /// Giving up would turn a result that is on its way into `-UNKNOWN`.
-    fn awaits_long_write(&self, env: &Env) -> bool {
-        env.router.shard(self.shard()).has_long_write(env.now)
-            && (self
-                .queue()
-                .in_flight()
-                .any(|request| request.kind.writes() || request.kind.is_server_local())
-                || self.queue().iter().any(|request| request.kind.writes() && request.is_uncertain()))
     }
 }
 
@@ -773,10 +628,6 @@ impl Lane {
         {
             self.finish_with_state(*state, None, client, env);
         }
-    }
-
-    fn has_subscription_change(&self) -> bool {
-        self.queue().iter().any(|request| request.scope == Scope::Copy)
     }
 }
 

@@ -84,6 +84,10 @@ impl Queue {
         self.sent < self.requests.len()
     }
 
+    pub(super) fn has_subscription_change(&self) -> bool {
+        self.requests.iter().any(|request| request.scope == Scope::Copy)
+    }
+
     /// Puts a request in front of all others, while no link has them.
     pub(super) fn push_first(&mut self, request: PendingRequest) {
         assert_eq!(self.sent, 0, "a link has requests");

@@ -213,6 +213,20 @@ impl Outbox {
         self.queue.rewind(in_flight);
     }
 
+    /// Closes the link, so that the next one gets all unanswered requests again.
+    pub(super) fn drop_link(
+        &mut self,
+        link: &mut Link,
+        in_flight: InFlight,
+        client: &mut Client,
+        now: Duration,
+    ) {
+        if link.close(now) {
+            client.invalidate_cache();
+        }
+        self.rewind(in_flight);
+    }
+
     /// Marks the first request as unsent, and gives up its sequence number. The request must have
     /// had no effect, and no later request may be in flight.
     pub(super) fn restart_first(&mut self) {
