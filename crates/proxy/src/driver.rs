@@ -43,7 +43,11 @@ use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
 use self::{journal_file::JournalFile, memory::Memory, transports::Transports};
-use crate::{Admission, PipelineLimits, RelayId, Router, Woken, relay::DRAIN_TIME_MAX, timing::TICK};
+use crate::{
+    Admission, PipelineLimits, RelayId, Router, Woken,
+    relay::DRAIN_TIME_MAX,
+    timing::{self, TICK},
+};
 
 /// Time limit for closing the sessions. It's short, because they expire anyway.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -88,7 +92,7 @@ pub struct Settings {
 impl Settings {
     /// The default `request_timeout`, which is longer than the servers' own timeout but shorter
     /// than the 5 s after which redis-py resends a request.
-    pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
+    pub const REQUEST_TIMEOUT: Duration = timing::REQUEST_TIMEOUT;
     /// The default `connections_max`.
     pub const CONNECTIONS_MAX: usize = 10_000;
     /// The default `memory_bytes`.

@@ -31,17 +31,22 @@
 #![deny(missing_docs, clippy::missing_errors_doc)]
 #![forbid(unsafe_code)]
 
-mod barriers;
-mod driver;
 mod journal;
 mod local_reads;
 mod logins;
-mod pipelines;
-mod relay;
-mod router;
 mod scripts;
 mod sessions;
 mod timing;
+
+mod barriers;
+
+mod router;
+
+mod relay;
+
+mod pipelines;
+
+mod driver;
 
 pub use driver::{Listener, Proxy, Settings, Shutdown, bind_port};
 pub use journal::JournalMemory;

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::Settings;
-
 /// How often the router checks its timers.
 pub(crate) const TICK: Duration = Duration::from_millis(25);
 
@@ -57,6 +55,9 @@ pub(crate) const STAY_AFTER_FAILURE: Duration = Duration::from_secs(60);
 /// Timeout for opening a link, which avoids waiting on TCP's exponential backoff.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// See [`Settings::REQUEST_TIMEOUT`](crate::Settings::REQUEST_TIMEOUT).
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
+
 /// The grace period before an overdue request fails. If the proxy itself was stalled, this gives
 /// pending replies and a heartbeat time to arrive.
 pub(crate) const GRACE: Duration = Duration::from_millis(250);
@@ -77,7 +78,7 @@ const _: () = assert!(ascend(&[
 const _: () = assert!(ascend(&[
     HEARTBEAT_STALLED_AFTER,
     STALL_TIMEOUT.1,
-    Settings::REQUEST_TIMEOUT.saturating_sub(GRACE).saturating_sub(SUCCESSOR_TIMEOUT)
+    REQUEST_TIMEOUT.saturating_sub(GRACE).saturating_sub(SUCCESSOR_TIMEOUT)
 ]));
 
 // A stalled proxy gets a fresh heartbeat before it fails a request.

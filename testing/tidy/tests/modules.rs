@@ -4,13 +4,14 @@ use std::{collections::BTreeMap, path::Path};
 
 use pontoon_tidy::{read, sources};
 
-const ROOTS: [&str; 7] = [
+const ROOTS: [&str; 8] = [
     "crates/kv/src/lib.rs",
     "crates/connection/src/lib.rs",
     "crates/server/src/lib.rs",
     "crates/cli-support/src/lib.rs",
     "crates/migrate/src/lib.rs",
     "crates/archive/src/lib.rs",
+    "crates/proxy/src/lib.rs",
     "crates/cli/src/main.rs",
 ];
 const MODULES_MAX: usize = 11;
