@@ -182,7 +182,7 @@ fn a_key_with_a_corrupt_head_is_listed_and_removed() {
 #[test]
 fn a_request_with_a_corrupt_recorded_reply_is_not_rerun() {
     let mut group = Group::new();
-    group.execute(set("k", [b'v'; 1000]));
+    group.execute(set("k", [b'v'; 2000]));
     let session = group.open();
     group.once(session, 1, 1, command("GETSET k new"));
     let (chunk, _) = group.pairs(CHUNK).pop().unwrap();

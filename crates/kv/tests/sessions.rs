@@ -1,7 +1,8 @@
 //! Exactly-once execution, with one test for each rule in `pontoon_kv::session`.
 
 use pontoon_kv::{
-    Entry, Index, Limits, Outcome, Proposal, Refusal, Reply, Seq, SessionId, SessionKind, WriteId, WriteKind,
+    Entry, FeatureLevel, Index, Limits, Outcome, Proposal, Refusal, Reply, Seq, SessionId, SessionKind,
+    WriteId, WriteKind,
 };
 
 use crate::common::*;
@@ -227,9 +228,29 @@ fn a_large_reply_is_stored_separately_until_it_is_acknowledged() {
 }
 
 #[test]
+fn from_level_4_a_short_reply_stays_in_the_record_if_it_is_the_only_one() {
+    for (level, bytes, chunks) in [(3, 200, 1), (4, 200, 0), (4, 1000, 0), (4, 1100, 1)] {
+        let mut group = Group::at_level(FeatureLevel(level));
+        let (session, job) = (group.open(), "j".repeat(bytes));
+        group.execute(words(&["RPUSH", "jobs", &job, &job, &job]));
+        let popped = Outcome::Reply(value(&job));
+        for seq in 1..=2 {
+            assert_eq!(group.once(session, seq, seq, command("LPOP jobs")), popped);
+        }
+        assert_eq!(group.once(session, 3, 3, command("LPOP jobs")), popped);
+        assert_eq!(group.pairs(CHUNK).len(), chunks, "level {level}, {bytes} bytes");
+        group.restart();
+        assert_eq!(group.once(session, 3, 3, command("LPOP jobs")), popped, "again, word for word");
+        group.execute(words(&["RPUSH", "jobs", &job]));
+        assert_eq!(group.once(session, 4, 3, command("LPOP jobs")), popped);
+        assert_eq!(group.pairs(CHUNK).len(), chunks + 1, "a second reply is stored separately");
+    }
+}
+
+#[test]
 fn large_replies_are_freed_when_a_session_closes_or_expires() {
     let mut group = Group::new();
-    group.execute(set("k", "v".repeat(200)));
+    group.execute(set("k", "v".repeat(2000)));
     for end in ["close", "expiry"] {
         let session = group.open();
         group.once(session, 1, 1, get("k"));

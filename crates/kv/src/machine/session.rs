@@ -75,8 +75,8 @@ pub use shares::{is_within_share, spare_for};
 pub(crate) use table::{Sessions, Use};
 
 use crate::{
-    ClusterTime, CommandError, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
-    StoreError, WriteId, WriteKind,
+    ClusterTime, CommandError, FeatureLevel, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId,
+    SessionKind, StoreError, WriteId, WriteKind,
     codec::Encoding,
     commands::requeue::Pop,
     data::{overlay::Overlay, record::Chunked},
@@ -85,7 +85,11 @@ use crate::{
 
 /// Maximum size of a reply in the session's record. Longer replies are stored in chunks, so they're
 /// written only once, and not each time the record changes.
-pub(crate) const REPLY_INLINE_BYTES_MAX: usize = 128;
+const REPLY_INLINE_BYTES_MAX: usize = 128;
+/// Like [`REPLY_INLINE_BYTES_MAX`], if the session has no other unacknowledged reply. Such a reply,
+/// typically a popped job, is usually gone when the record changes next. In chunks, every replica
+/// would have to write it separately and reap it later.
+const SOLE_REPLY_INLINE_BYTES_MAX: usize = 1024;
 
 /// Cost of removing a long reply, in addition to the number of its chunks.
 const LARGE_REPLY_COST: u32 = 16;
@@ -267,6 +271,15 @@ impl Client {
         left.fold(0, |sum, record| sum.saturating_add(measure(&record.reply)))
     }
 
+    /// Maximum size of a new reply that stays in the record, for a request with this `ack`.
+    fn inline_bytes_max(&self, ack: Seq, level: FeatureLevel) -> usize {
+        let is_sole = self.records.back().is_none_or(|last| last.seq < ack);
+        match is_sole && level.rules().inlines_sole_replies {
+            true => SOLE_REPLY_INLINE_BYTES_MAX,
+            false => REPLY_INLINE_BYTES_MAX,
+        }
+    }
+
     fn record(&mut self, seq: Seq, reply: Recorded) {
         let at = self.position(seq).expect_err("a recorded request is not executed again");
         if self.records.capacity() == 0 {
@@ -334,7 +347,7 @@ impl Server {
 
 impl Recorded {
     /// Keeps a reply: in the session's record if it is small, else in chunks.
-    fn keep(reply: &Reply, state: &mut Overlay<'_>) -> Recorded {
+    fn keep(reply: &Reply, inline_bytes_max: usize, state: &mut Overlay<'_>) -> Recorded {
         match reply {
             Reply::Ok => return Recorded::Ok,
             Reply::Nil => return Recorded::Nil,
@@ -342,7 +355,7 @@ impl Recorded {
             _ => (),
         }
         let form = reply.encode();
-        if form.len() > 1 + REPLY_INLINE_BYTES_MAX {
+        if form.len() > 1 + inline_bytes_max {
             return Recorded::Chunked(Box::new(state.store_chunks(&form)));
         }
         Recorded::small(&form)

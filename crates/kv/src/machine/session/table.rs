@@ -220,7 +220,10 @@ impl Sessions {
                     Outcome::Reply(_) | Outcome::IdRefused(Refusal::Deferred)
                         if write_id.seq < write_id.ack => {}
                     Outcome::Reply(reply) if is_attempt && Miss::of(reply).is_some() => {}
-                    Outcome::Reply(reply) => client.record(write_id.seq, Recorded::keep(reply, state)),
+                    Outcome::Reply(reply) => {
+                        let inline_bytes_max = client.inline_bytes_max(write_id.ack, state.level);
+                        client.record(write_id.seq, Recorded::keep(reply, inline_bytes_max, state));
+                    }
                     Outcome::IdRefused(Refusal::Deferred) => client.record(write_id.seq, Recorded::Deferred),
                     _ => return Ok(outcome),
                 }

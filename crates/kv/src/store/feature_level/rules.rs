@@ -30,6 +30,7 @@ const LEVEL_1: Rules = Rules {
     counts_unevictable_bytes: false,
     step_limits: false,
     requeues_non_blocking_pops: false,
+    inlines_sole_replies: false,
     consistency_check: false,
     database_users: false,
     nested_json: false,
@@ -89,6 +90,7 @@ const LEVEL_4: Rules = Rules {
     rereads_all_pending: true,
     database_imports: true,
     requeues_non_blocking_pops: true,
+    inlines_sole_replies: true,
     ..LEVEL_3
 };
 
@@ -120,6 +122,8 @@ pub struct Rules {
     /// Whether a proxy's session remembers where a pop such as `LPOP` took its elements from, so
     /// that a requeue can put them back.
     pub requeues_non_blocking_pops: bool,
+    /// Whether a session's only unacknowledged reply stays in the session's record up to 1 KiB.
+    pub inlines_sole_replies: bool,
     /// Whether the members compare their states in the background.
     pub consistency_check: bool,
     /// Whether ACL rules can restrict a user to some databases.
