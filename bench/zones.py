@@ -117,7 +117,7 @@ ROWS = {
     "10 x (`HGETALL`, `EXPIRE`)": (pipeline(*["HGETALL user", "EXPIRE user 3600"] * 10), 2, 3),
     "1,000 x `SET`": (pipeline(*(f"SET key:{number} value" for number in range(1000))), 2, 3),
     "`BRPOP` on a list with elements": (full_list, 1, 2),
-    "from `LPUSH` to a waiting `BRPOP`": (waiter, 2, 4),
+    "from `LPUSH` to a waiting `BRPOP`": (waiter, 1, 2),
     "from `XADD` to one of 100 busy consumers": (group, 3, 5),
 }
 # Keys and values are in Base64.

@@ -9,7 +9,7 @@ use pontoon_resp::Reply;
 
 use crate::{
     proxy::{await_all, await_blocked},
-    support::{Cluster, Connection, SetOnDrop, array, eventually, proxy::Proxy, wait_until},
+    support::{Cluster, Connection, SetOnDrop, array, eventually, proxy::Proxy, text, wait_until},
 };
 
 const JOBS: i64 = 20_000;
@@ -101,4 +101,76 @@ fn a_batch_is_moved_exactly_once_through_a_failover() {
     }
     assert_eq!(producer.ask("LRANGE taken 0 -1"), array(taken));
     assert_eq!(producer.ask("LRANGE jobs 0 -1"), array(left));
+}
+
+/// Returns the number of jobs that each server's workers get from a pusher that never pauses.
+fn shares(cluster: &Cluster, pusher: usize, workers: usize, push: &str, pop: &str) -> Vec<i64> {
+    const JOBS: i64 = 900;
+    let (taken, is_done) = ([(); 3].map(|()| AtomicI64::new(0)), AtomicBool::new(false));
+    let counts = || taken.iter().map(|count| count.load(Ordering::SeqCst));
+    thread::scope(|scope| {
+        let _done = SetOnDrop(&is_done);
+        for (id, taken) in (1..).zip(&taken) {
+            for _ in 0..workers {
+                let (mut worker, is_done) = (cluster.connect(id), &is_done);
+                scope.spawn(move || {
+                    while !is_done.load(Ordering::SeqCst) {
+                        taken.fetch_add(matches!(worker.ask(pop), Reply::Array(_)).into(), Ordering::SeqCst);
+                    }
+                });
+            }
+            let are_blocked = format!("blocked_clients:{workers}\r");
+            wait_until("the workers wait", || {
+                text(&cluster.connect(id).ask("INFO clients")).contains(&are_blocked)
+            });
+        }
+        let mut pusher = cluster.connect(pusher);
+        for _ in 0..JOBS {
+            assert!(!matches!(pusher.ask(push), Reply::Error(_)));
+        }
+        wait_until("all jobs are taken", || counts().sum::<i64>() == JOBS);
+    });
+    counts().collect()
+}
+
+#[test]
+fn with_one_busy_pusher_the_workers_of_each_server_get_a_tenth_of_the_jobs() {
+    let cluster = Cluster::start(3, &[]);
+    let leader = cluster.await_leader();
+    cluster.connect(leader).ask("XGROUP CREATE events g $ MKSTREAM");
+    for (pusher, workers, push, pop) in [
+        (leader, 1, "LPUSH a job", "BRPOP a 1"),
+        (leader, 4, "LPUSH b job", "BRPOP b 1"),
+        (leader % 3 + 1, 4, "LPUSH c job", "BRPOP c 1"),
+        (leader, 4, "XADD events * job 1", "XREADGROUP GROUP g w COUNT 1 BLOCK 1000 STREAMS events >"),
+    ] {
+        let shares = shares(&cluster, pusher, workers, push, pop);
+        let is_fair = shares.iter().all(|share| share * 10 >= shares.iter().sum());
+        assert!(is_fair, "{shares:?} with {workers} × {pop}, pushed at {pusher}, led by {leader}");
+    }
+}
+
+/// Other events can make the core propose a push alone, so not every job must share an entry.
+#[test]
+fn an_idle_workers_pop_shares_the_log_entry_of_its_push() {
+    let cluster = Cluster::start(1, &[]);
+    let [mut worker, mut pusher] = [(); 2].map(|()| cluster.connect(1));
+    pusher.ask("XGROUP CREATE events g $ MKSTREAM");
+    for (push, pop) in [
+        ("LPUSH list job", "BRPOP list other 0"),
+        ("ZADD ranked 1 job", "BZPOPMIN ranked 0"),
+        ("XADD events * job 1", "XREADGROUP GROUP g w BLOCK 0 STREAMS events >"),
+        ("BATCH 2 2 INCR n 3 LPUSH list job", "BLMOVE list taken LEFT LEFT 0"),
+        ("EVAL return(redis.call([[LPUSH]],KEYS[2],1)) 2 n list", "BRPOP list 0"),
+    ] {
+        let committed = || cluster.figure(1, "raft_commit_index").expect("the server runs");
+        cluster.wait_until(&format!("{pop} shares an entry with {push}"), || {
+            worker.send(format!("{pop}\r\n").as_bytes()).expect("the server runs");
+            wait_until("the worker waits", || cluster.has_blocked_client(1));
+            let before = committed();
+            assert!(!matches!(pusher.ask(push), Reply::Error(_)));
+            assert!(matches!(worker.receive(), Some(Reply::Array(_) | Reply::Bytes(_))));
+            committed() == before + 1
+        });
+    }
 }

@@ -3,7 +3,8 @@
 //!
 //! Before attempting to take data, a client counts the available elements. The count usually reads
 //! this server's local state without a round trip, because the attempt in the log has the final
-//! say. `Freshness` describes when a local read isn't sufficient.
+//! say. `Freshness` describes when a local read isn't sufficient. A client skips the count if
+//! this server has submitted a push for it, and *follows* that push into the log.
 //!
 //! An attempt that takes data is never interrupted, since the data would be lost. Such an attempt
 //! has no deadline ([`Request::Take`]), and the wait can only end between attempts.
@@ -31,7 +32,7 @@ use pontoon_resp::Reply;
 
 use crate::{
     Progress, Task, Wakeup,
-    notify::{BlockedClient, BlockedClients},
+    notify::{BlockedClient, BlockedClients, Reason},
 };
 
 /// Pause between attempts to get data while the cluster can't execute them.
@@ -43,7 +44,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const WAIT_AFTER_LOOK: Duration = Duration::from_millis(100);
 
 /// A client [claims](Command::claim) its queue after being woken this many times without getting
-/// data. Each element that goes to another client counts twice, for its push and its pop.
+/// data. An element that goes to another client counts twice, unless its push and its pop are
+/// applied together.
 const LOSSES_MAX: u32 = 3;
 /// Minimum interval between a client's claims on the same queue.
 const CLAIM_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,6 +54,7 @@ const CLAIM_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Creates the task for a blocking command, which waits until data arrives or the command times
 /// out. `waited` is the part of the timeout that has passed since a proxy first sent the command.
+/// `connection` is the driver's number for the client's connection on the server `node`.
 ///
 /// `unblocked` can end the wait early by returning a reply, as for `CLIENT UNBLOCK`. Until it does,
 /// it is polled every time the task resumes.
@@ -59,6 +62,7 @@ pub fn wait_for_data<S>(
     call: BlockingCall,
     waited: Duration,
     node: NodeId,
+    connection: u32,
     blocked: Arc<BlockedClients>,
     mut unblocked: impl FnMut(&mut S, &Wakeup<'_>) -> Option<Reply> + Send + 'static,
 ) -> Task<S> {
@@ -72,6 +76,7 @@ pub fn wait_for_data<S>(
         call,
         waited,
         node,
+        connection,
         losses: 0,
         claims: BTreeMap::new(),
         blocked,
@@ -99,6 +104,7 @@ struct WaitForData {
     waited: Duration,
     blocked: Arc<BlockedClients>,
     node: NodeId,
+    connection: u32,
     /// Number of fruitless wakeups since the client's last claim.
     losses: u32,
     /// The queues that the client has claimed, with the times of its latest claims.
@@ -176,6 +182,7 @@ impl WaitForData {
                 self.client().stop_idling();
                 self.look(wakeup)
             }
+            State::Idle if self.client().follow(&self.call.sources[0], wakeup.now) => self.follow(wakeup),
             // Without a count, the attempt would leave elements even for clients already served.
             State::Idle if self.client().take_turn() => {
                 match self.must_attempt && self.client().ahead(&self.call.sources[0]) > 0 {
@@ -191,6 +198,9 @@ impl WaitForData {
     }
 
     fn on_answer(&mut self, answer: Answer, wakeup: &Wakeup<'_>) -> Progress {
+        if self.is_taking() && self.end_attempt(&answer) {
+            return self.look(wakeup);
+        }
         let reply = match answer {
             Answer::Reply(reply) => Some(reply),
             Answer::NotExecuted(NotExecuted::Stopping | NotExecuted::OutOfService(_))
@@ -233,18 +243,47 @@ impl WaitForData {
         }
     }
 
+    /// Reports an attempt's answer to the queues. Returns true if the attempt has followed a push and
+    /// was refused. The push may have been refused too, which is no reason to end the wait.
+    fn end_attempt(&self, answer: &Answer) -> bool {
+        let is_refused =
+            matches!(answer, Answer::Reply(Reply::Error(_)) | Answer::NotExecuted(NotExecuted::Refused(_)));
+        let miss = match answer {
+            Answer::Reply(reply) if !is_refused => Miss::of(reply),
+            _ => Some(Miss::Empty),
+        };
+        self.client().end_attempt(miss.as_ref()) && is_refused
+    }
+
     fn begin(&mut self, wakeup: &Wakeup<'_>) -> Progress {
         self.end =
             self.timeout().and_then(|timeout| wakeup.now.checked_add(timeout.saturating_sub(self.waited)));
-        let Some(read) = self.call.last_ids.take() else { return self.look(wakeup) };
+        let Some(read) = self.call.last_ids.take() else {
+            self.enter(wakeup);
+            let follows = self.client().follow(&self.call.sources[0], wakeup.now);
+            return if follows { self.follow(wakeup) } else { self.look(wakeup) };
+        };
         // The first look must check the types of all keys, unless this read does.
         self.is_first =
             read.args().len() < self.call.sources.iter().map(|source| source.store_keys.len()).sum();
         self.submit(read, State::ReadsLastIds, wakeup)
     }
 
+    fn enter(&mut self, wakeup: &Wakeup<'_>) {
+        self.client.get_or_insert_with(|| {
+            self.blocked.enter(&self.call.sources, self.connection, wakeup.waker.clone())
+        });
+    }
+
+    /// Makes an attempt at the first source, right behind a push. A miss says nothing about the other
+    /// sources, so the client keeps any turn that it has, and a first look starts over.
+    fn follow(&mut self, wakeup: &Wakeup<'_>) -> Progress {
+        self.counts = Some(Vec::new().into_iter());
+        self.submit_attempt(0, 0, wakeup)
+    }
+
     fn look(&mut self, wakeup: &Wakeup<'_>) -> Progress {
-        self.client.get_or_insert_with(|| self.blocked.enter(&self.call.sources, wakeup.waker.clone()));
+        self.enter(wakeup);
         self.counts = None;
         if self.must_attempt { self.attempt(0, wakeup) } else { self.count(wakeup) }
     }
@@ -279,9 +318,15 @@ impl WaitForData {
                 }
             }
             // Without a count, only the attempt can leave elements for the clients ahead.
-            let ahead = if self.counts.is_none() { self.client().ahead(source) } else { 0 };
-            let attempt = source.attempt_in_turn(self.waiter(), ahead, self.claims.keys().cloned().collect());
-            return self.submit(attempt, State::Attempts(at), wakeup);
+            let (reason, ahead) = match self.counts {
+                Some(_) => (Reason::Counted, 0),
+                None if self.is_first => (Reason::Arrival, self.client().ahead(source)),
+                None => (Reason::Retry, self.client().ahead(source)),
+            };
+            if !source.attempt.is_read() {
+                self.client().begin_attempt(source, reason, wakeup.now);
+            }
+            return self.submit_attempt(at, ahead, wakeup);
         }
         if self.freshness == Freshness::Unknown {
             self.freshness = Freshness::Confirming;
@@ -298,11 +343,17 @@ impl WaitForData {
         }
     }
 
+    fn submit_attempt(&mut self, at: usize, ahead: usize, wakeup: &Wakeup<'_>) -> Progress {
+        let claimed = self.claims.keys().cloned().collect();
+        let attempt = self.call.sources[at].attempt_in_turn(self.waiter(), ahead, claimed);
+        self.submit(attempt, State::Attempts(at), wakeup)
+    }
+
     /// Records an unsuccessful look. Returns a claim if other clients keep taking the data first.
     fn claim(&mut self, now: Instant) -> Option<Command> {
         let queue = self.client().take_woken_in()?;
         let source = self.call.sources.iter().find(|source| source.queue.as_ref() == Some(&queue))?;
-        if self.client().ahead(source) > 0 {
+        if !self.client().is_head(source) {
             return None;
         }
         self.losses = self.losses.saturating_add(1);

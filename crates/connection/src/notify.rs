@@ -19,13 +19,13 @@ mod trackers;
 pub use pontoon_kv::Topic;
 
 pub(crate) use self::{
-    blocked_clients::BlockedClient,
+    blocked_clients::{BlockedClient, Reason},
     invalidations::Invalidation,
     subscribers::{Delivery, Direction, Readiness},
     trackers::{Fingerprint, Id as TrackerId, Interest},
 };
 pub use self::{
-    blocked_clients::BlockedClients,
+    blocked_clients::{BlockedClients, FollowLimits, Follower},
     invalidations::Mailbox,
     notifier::{Notifier, SWITCH_MASTER},
     reporter::Reporter,

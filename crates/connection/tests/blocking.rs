@@ -19,12 +19,12 @@ fn block(request: &'static str, waited: Duration) -> Driver {
     block_among(Arc::default(), request, waited)
 }
 
-fn block_among(blocked: Arc<BlockedClients>, request: &'static str, waited: Duration) -> Driver {
+pub(crate) fn block_among(blocked: Arc<BlockedClients>, request: &'static str, waited: Duration) -> Driver {
     let words: Vec<Bytes> = request.split(' ').map(Bytes::from).collect();
     let command = Command::parse(Database::FIRST, &words).expect("the command is valid");
     let call = command.blocking_call().ok().flatten().expect("the command blocks");
     let mut driver = Driver::direct();
-    driver.request(Action::Task(wait_for_data(call, waited, NodeId(1), blocked, |_, _| None)));
+    driver.request(Action::Task(wait_for_data(call, waited, NodeId(1), 0, blocked, |_, _| None)));
     driver
 }
 

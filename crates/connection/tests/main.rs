@@ -1,6 +1,7 @@
 //! The crate's integration tests, with a module for each subject.
 
 mod blocking;
+mod following;
 mod phases;
 mod protocol;
 pub mod support;

@@ -1,8 +1,9 @@
 //! A blocked client's attempt leaves elements for earlier claims.
 
 use pontoon_kv::{
-    Command, CommandError, Guard, NodeId, Outcome, Proposal, Reply, Seq, WriteId, WriteKind,
+    Command, CommandError, Guard, NodeId, Outcome, Proposal, Reader, Reply, Seq, WriteId, WriteKind,
     blocking::{GRACE_MS, Miss, Source, Waiter},
+    read_record, sole_key,
 };
 
 use crate::common::*;
@@ -26,6 +27,39 @@ fn turn(name: char) -> Command {
 fn attempt(group: &mut Group, name: char) -> Result<Reply, Miss> {
     let reply = group.execute(turn(name));
     Miss::of(&reply).map_or(Ok(reply), Err)
+}
+
+#[test]
+fn pushes_are_found_in_transactions_scripts_and_moves() {
+    let store_key = |key| sole_key(&get(key)).unwrap();
+    for (line, expected) in [
+        ("LPUSH a x y", vec![("a", true)]),
+        ("ZADD a 1 x", vec![("a", true)]),
+        ("XADD a * f v", vec![("a", true)]),
+        ("BATCH 3 3 SET c v 3 RPUSH a x 3 RPUSH b x", vec![("a", true), ("b", true)]),
+        ("EVAL return(0) 2 a b c", vec![("a", false), ("b", false)]),
+        ("FCALL f 1 a", vec![("a", false)]),
+        ("LMOVE a b LEFT LEFT", vec![("b", false)]),
+        ("EVAL_RO return(0) 1 a", vec![]),
+        ("XACK a g 1-1", vec![]),
+        ("LREM a 0 x", vec![]),
+    ] {
+        let found: Vec<_> = command(line).pushes().map(|push| (push.store_key, push.is_certain)).collect();
+        let expected: Vec<_> = expected.into_iter().map(|(key, certain)| (store_key(key), certain)).collect();
+        assert_eq!(found, expected, "{line}");
+    }
+}
+
+#[test]
+fn the_count_of_a_single_source_needs_only_its_record() {
+    let mut group = Group::new();
+    let count = Command::batch([source().available.unwrap()]);
+    for write in ["DEL k", "RPUSH k a b", "SET k text"] {
+        group.run(write);
+        let record = group.machine.store().get(&sole_key(&count).unwrap()).unwrap();
+        let quick = read_record(&count, record, &group.machine.read_context());
+        assert_eq!(quick, Some(group.machine.read(&count).unwrap()), "after {write}");
+    }
 }
 
 /// The leader's client wins every race.

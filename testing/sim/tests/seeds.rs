@@ -52,6 +52,7 @@ fn some_seeds_pass_with_a_proxy() {
         "redirected invalidations",
         "shared reads",
         "shared writes",
+        "workers woken to follow a push",
         "clients without a login",
         "large reads between writes",
     ] {

@@ -137,7 +137,7 @@ fn popping_an_available_element_takes_one_write() {
 }
 
 #[test]
-fn a_push_reaches_its_waiter_with_two_writes() {
+fn a_push_and_its_waiters_pop_share_their_round_trips() {
     let sample = |world: &mut World| {
         let [producer, worker] = [(); 2].map(|()| world.add_manual_client());
         world.send_request_of(worker, "BLPOP jobs 0");
@@ -145,7 +145,7 @@ fn a_push_reaches_its_waiter_with_two_writes() {
         world.send_request_of(producer, "RPUSH jobs job");
         timed(world, |world| await_reply(world, worker))
     };
-    check_trips([2, 4], |world| (0..11).map(|_| sample(world)).collect());
+    check_trips([1, 2], |world| (0..11).map(|_| sample(world)).collect());
 }
 
 /// Sends 100 jobs a second to 100 workers, and returns the delay of each. A job is the time of its
@@ -186,7 +186,7 @@ fn work(world: &mut World, push: &str, take: &str) -> Vec<u64> {
 
 #[test]
 fn busy_list_workers_do_not_wait_for_each_other() {
-    check_trips([3, 5], |world| {
+    check_trips([1, 2], |world| {
         let key = world.now();
         work(world, &format!("RPUSH {key} #"), &format!("BLPOP {key} 0"))
     });
@@ -194,7 +194,7 @@ fn busy_list_workers_do_not_wait_for_each_other() {
 
 #[test]
 fn busy_consumers_of_a_group_do_not_wait_for_each_other() {
-    check_trips([3, 5], |world| {
+    check_trips([1, 2], |world| {
         let key = world.now();
         exchange(world, &[&format!("XGROUP CREATE {key} g $ MKSTREAM")]);
         work(

@@ -8,6 +8,11 @@
 //! A client that finds elements leaves enough for the clients ahead of it. It also wakes every
 //! client for which there are enough elements, and *clears* it to take them. Cleared clients don't
 //! scan the queue again, so waking many clients takes linear time.
+//!
+//! For a push on this server, a client needn't wait until it's applied: see [`following`].
+
+mod following;
+mod pushes;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,6 +26,13 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{WriteBatch, blocking::Source};
+
+pub(crate) use self::following::Reason;
+pub use self::{following::Follower, pushes::FollowLimits};
+use self::{
+    following::{Attempt, queues_of},
+    pushes::Pushes,
+};
 
 /// Maximum number of clients ahead of a client that are counted. This limits the cost of a look.
 const AHEAD_MAX: usize = 1024;
@@ -45,6 +57,7 @@ struct State {
     /// the number of keys that its woken client waits for.
     looking: BTreeSet<Number>,
     next: Number,
+    pushes: Pushes,
 }
 
 /// Identifies a client. Later clients have higher numbers.
@@ -56,6 +69,12 @@ type QueueKey = (Bytes, Bytes);
 #[derive(Debug)]
 struct Client {
     queues: Vec<QueueKey>,
+    /// Name of the queue of the client's first source. Only there can it follow a push, because it
+    /// must not take from a later source without checking the earlier ones.
+    first_queue: Option<Bytes>,
+    attempt: Option<Attempt>,
+    /// See [`Follower::connection`].
+    connection: u32,
     /// Called when this client is idle and gets its turn.
     waker: Waker,
     /// Whether this client must check for data again. Its current check may have missed a write.
@@ -87,6 +106,13 @@ pub(crate) struct BlockedClient {
 }
 
 impl BlockedClients {
+    /// Creates an empty table with other than the default limits.
+    pub fn with_limits(limits: FollowLimits) -> BlockedClients {
+        let blocked = BlockedClients::default();
+        blocked.state.lock().pushes.limits = limits;
+        blocked
+    }
+
     /// Returns the number of clients that have checked for data and are now waiting. As in Redis,
     /// once a client is counted here, any new write is ordered after its command.
     pub fn count(&self) -> usize {
@@ -116,8 +142,13 @@ impl BlockedClients {
 
     /// Adds a client to the queues of its sources. The client isn't idle until it calls
     /// [`BlockedClient::take_turn`].
-    pub(crate) fn enter(self: &Arc<BlockedClients>, sources: &[Source], waker: Waker) -> BlockedClient {
-        let mut state = self.state.lock();
+    pub(crate) fn enter(
+        self: &Arc<BlockedClients>,
+        sources: &[Source],
+        connection: u32,
+        waker: Waker,
+    ) -> BlockedClient {
+        let state = &mut *self.state.lock();
         let number = state.next;
         state.next += 1;
         let mut queues = BTreeSet::new();
@@ -128,12 +159,18 @@ impl BlockedClients {
         for queue in &queues {
             state.queues.entry(queue.clone()).or_default().clients.insert(number);
         }
+        for queue in sources.iter().take(1).flat_map(queues_of) {
+            state.pushes.watch(queue, &state.queues);
+        }
         let queues = queues.into_iter().collect();
         let keeps_turn = sources.iter().any(|source| source.is_group);
         let takes = sources.iter().map(|source| source.takes).max().unwrap_or(1);
         let client = Client {
             takes,
             queues,
+            first_queue: sources.first().and_then(|source| source.queue.clone()),
+            attempt: None,
+            connection,
             waker,
             has_turn: false,
             has_looked: false,
@@ -237,9 +274,15 @@ impl BlockedClient {
         self.number
     }
 
-    /// Number of clients that came earlier, and want the elements of the same source.
+    /// Number of unserved clients that came earlier, and want the elements of the same source.
     pub(crate) fn ahead(&self, source: &Source) -> usize {
-        self.blocked.state.lock().ahead(self.number, source).count()
+        let state = self.blocked.state.lock();
+        state.ahead(self.number, source).filter(|number| !state.clients[number].is_served()).count()
+    }
+
+    /// Whether the client is at the head of the source's queue.
+    pub(crate) fn is_head(&self, source: &Source) -> bool {
+        self.blocked.state.lock().ahead(self.number, source).next().is_none()
     }
 
     /// Name of the queue in which a write has given this client a turn since the last call.
@@ -325,7 +368,7 @@ mod tests {
         let sources = pop.blocking_call().unwrap().unwrap().sources;
         let blocked = Arc::new(BlockedClients::default());
         let mut clients: Vec<_> =
-            (0..CLIENTS).map(|_| blocked.enter(&sources, Waker::noop().clone())).collect();
+            (0..CLIENTS).map(|_| blocked.enter(&sources, 0, Waker::noop().clone())).collect();
         assert!(!clients.iter().any(BlockedClient::take_turn));
         blocked.on_changes(&vec![(sources[0].store_keys[0].clone(), None)]);
         let mut walks = 0;

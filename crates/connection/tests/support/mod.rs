@@ -32,6 +32,8 @@ pub struct TestHost {
     pub disconnects: Vec<String>,
     /// Numbers of the unanswered requests.
     pub submitted: Vec<u32>,
+    /// The latest request.
+    pub request: Option<Request>,
     output: BytesMut,
     state: (),
 }
@@ -43,7 +45,8 @@ impl Host for TestHost {
         &mut self.state
     }
 
-    fn submit(&mut self, number: u32, _: Request) {
+    fn submit(&mut self, number: u32, request: Request) {
+        self.request = Some(request);
         self.submitted.push(number);
     }
 
@@ -122,6 +125,7 @@ impl Driver {
             failure: None,
             disconnects: Vec::new(),
             submitted: Vec::new(),
+            request: None,
             output: BytesMut::new(),
             state: (),
         };

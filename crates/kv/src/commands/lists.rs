@@ -17,15 +17,16 @@ use crate::{
 const READS: Class = class(&[READONLY]).of(Categories::LIST);
 const REMOVES: Class = class(&[WRITE]).of(Categories::LIST);
 const WRITES: Class = REMOVES.and(DENYOOM);
+const ADDS: Class = WRITES.and(FAST).and(PUSHES);
 const POPS: Class = REMOVES.and(RETURNS_VALUES).and(CONSUMES).and(LISTS_ELEMENTS);
 const RETURNS: Class = READS.and(RETURNS_VALUES).and(LISTS_ELEMENTS);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(160, "lpush", -3, WRITES.and(FAST), FIRST, Writes("lpush"), |call| push(call, End::Left, true))
+    spec(160, "lpush", -3, ADDS, FIRST, Writes("lpush"), |call| push(call, End::Left, true))
         .changes(INSERTS)
         .takes("<key> <element>...")
         .summary("Adds elements at the start of a list"),
-    spec(161, "rpush", -3, WRITES.and(FAST), FIRST, Writes("rpush"), |call| push(call, End::Right, true))
+    spec(161, "rpush", -3, ADDS, FIRST, Writes("rpush"), |call| push(call, End::Right, true))
         .changes(INSERTS)
         .takes("<key> <element>...")
         .summary("Adds elements at the end of a list"),

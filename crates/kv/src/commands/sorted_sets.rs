@@ -30,10 +30,10 @@ const STORES: Class = REMOVES.and(DENYOOM);
 const POPS: Class = REMOVES.and(RETURNS_VALUES).and(CONSUMES).and(LISTS_ELEMENTS);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(224, "zadd", -4, STORES.and(FAST), FIRST, Writes("zadd"), zadd)
+    spec(224, "zadd", -4, STORES.and(FAST).and(PUSHES), FIRST, Writes("zadd"), zadd)
         .takes("<key> [NX|XX] [GT|LT] [CH] [INCR] {<score> <member>}...")
         .summary("Sets scores, and returns how many members are new"),
-    spec(225, "zincrby", 4, STORES.and(FAST), FIRST, Updates(BY_FUNCTION), zincrby)
+    spec(225, "zincrby", 4, STORES.and(FAST).and(PUSHES), FIRST, Updates(BY_FUNCTION), zincrby)
         .takes("<key> <increment> <member>")
         .summary("Adds to a score"),
     spec(226, "zrem", -3, REMOVES.and(CONSUMES).and(FAST), FIRST, Writes("zrem"), zrem)

@@ -30,7 +30,7 @@ const RETURNS: Class = READS.and(RETURNS_VALUES);
 const WRITES: Class = class(&[WRITE]).of(Categories::STREAM);
 
 pub(crate) const SPECS: &[Spec] = &[
-    spec(272, "xadd", -5, WRITES.and(DENYOOM).and(FAST), FIRST, Writes("xadd"), xadd)
+    spec(272, "xadd", -5, WRITES.and(DENYOOM).and(FAST).and(PUSHES), FIRST, Writes("xadd"), xadd)
         .takes(
             "<key> [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [IDMPAUTO <producer>|IDMP <producer> <token>] \
              [MAXLEN|MINID [=|~] <threshold> [LIMIT <count>]] *|<id> {<field> <value>}...",

@@ -3,14 +3,21 @@
 //! A command such as `BLPOP` never blocks in the log. A log entry holds a single attempt, which
 //! returns nil if all keys are empty, and the client's server does the waiting as described by a
 //! [`BlockingCall`]. For lists, sorted sets and consumer groups, the server retries only after a
-//! read has found elements, so waiting costs no log entries.
+//! read has found elements or a [`Push`] is on its way, so waiting costs no log entries.
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128};
 
 pub use super::turn::{Miss, Waiter};
-use super::{command::Sender, read::sole_key};
-use crate::{Command, CommandError, LimitExceeded, Limits, Reply, redis::numbers::parse_double};
+use super::{
+    command::Sender,
+    read::sole_key,
+    spec::{Effect, PUSHES, READONLY, RUNS_SCRIPT},
+};
+use crate::{
+    Command, CommandError, LimitExceeded, Limits, Reply, redis::numbers::parse_double,
+    store::layout::head_key,
+};
 
 /// How long an element is reserved for a client that has [claimed](Command::claim) it, in
 /// milliseconds. If that client has disconnected, the element is delayed by this much.
@@ -49,6 +56,43 @@ pub struct Source {
     /// count, because the group registers the consumer even without data, and a failed count ends
     /// the wait.
     pub is_group: bool,
+}
+
+/// A write to a key that may give a blocked client an element.
+#[derive(Debug)]
+pub struct Push<'a> {
+    /// The key, in the form of [`Source::store_keys`].
+    pub store_key: Bytes,
+    /// Whether the command exists to add an element. A script or a move often adds none.
+    pub is_certain: bool,
+    command: &'a Command,
+}
+
+impl Command {
+    /// Returns the declared keys to which the command or its parts may add elements.
+    #[inline]
+    pub fn pushes(&self) -> impl Iterator<Item = Push<'_>> {
+        let parts = self.parts().iter().filter_map(|part| match part.spec() {
+            spec if spec.has(PUSHES) => Some((part, 0, true)),
+            spec if spec.has(RUNS_SCRIPT) && !spec.has(READONLY) => Some((part, 0, false)),
+            spec => matches!(spec.effect, Effect::Moves(_)).then_some((part, 1, false)),
+        });
+        parts.flat_map(|(command, sources, is_certain)| {
+            let keys = command.spec().named_keys(command.args()).skip(sources);
+            keys.map(move |key| Push { store_key: head_key(command.database(), key), is_certain, command })
+        })
+    }
+}
+
+impl Push<'_> {
+    /// Returns a hash that is the same for the pushes to a [queue](Source::queue) that probably have
+    /// the same effect: those with the same command and first argument, such as a script's digest.
+    pub fn origin(&self, queue: &[u8]) -> u64 {
+        const HASHED_BYTES_MAX: usize = 4096;
+        let first =
+            self.command.args().first().map_or(&[][..], |arg| &arg[..arg.len().min(HASHED_BYTES_MAX)]);
+        xxh3_64_with_seed(first, xxh3_64(queue) ^ u64::from(self.command.spec().number))
+    }
 }
 
 impl BlockingCall {

@@ -3,7 +3,11 @@
 use bytes::Bytes;
 use pontoon_resp::cluster::{Slot, SlotRange};
 
-use super::call::{Budget, Call, SlotUse};
+use super::{
+    call::{Budget, Call, SlotUse},
+    command::{Args, Sender},
+    spec::FAST,
+};
 use crate::{
     Applied, CachedStrings, ClockState, ClusterMode, ClusterTime, Command, CommandError, Database, Index,
     Limits, Lookups, Reader, Reply, StoreError,
@@ -180,7 +184,18 @@ pub fn sole_key(command: &Command) -> Option<Bytes> {
     if !command.is_read() {
         return None;
     }
+    let command = sole_count(command).unwrap_or(command);
     command.only_key().map(|key| head_key(command.database(), key))
+}
+
+/// If the command is a blocked client's batch with a single quick count, returns that count.
+#[inline]
+fn sole_count(command: &Command) -> Option<&Command> {
+    let Args::Commands(parts) = &command.args else { return None };
+    match &parts[..] {
+        [count] if count.sender == Sender::Server && count.spec().has(FAST) => Some(count),
+        _ => None,
+    }
 }
 
 /// Maximum size of the reply to a read of a single record. `SRANDMEMBER` can repeat its elements
@@ -203,6 +218,10 @@ pub fn read_record_counting(
     context: &ReadContext,
     lookups: &mut Lookups,
 ) -> Option<Reply> {
+    if let Some(count) = sole_count(command) {
+        let reply = read_record_counting(count, record, strings, context, lookups)?;
+        return Some(Reply::Array(vec![reply]));
+    }
     let mut budget = Budget::new(context.limits.read_reply_bytes_max().min(RECORD_REPLY_BYTES_MAX), true);
     let reply = Call::on_record(command, context, &mut budget, record, strings).run().ok()?;
     let is_left = budget.is_undecided

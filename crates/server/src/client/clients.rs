@@ -197,6 +197,11 @@ impl Clients {
 }
 
 impl ClientInfo {
+    /// The connection's id on this server, which is the lower half of its number.
+    pub(crate) fn connection(&self) -> u32 {
+        self.number as u32
+    }
+
     /// The `CLIENT ID`: the connection's number, or the id that a proxy has given its client.
     pub(crate) fn id(&self) -> u64 {
         self.id.load(Ordering::Relaxed)

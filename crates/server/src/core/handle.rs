@@ -427,8 +427,14 @@ impl ClientHandle {
         }
         self.last_batch_len = self.batch.len();
         let sender = pontoon_replica::Sender { connection: self.id, user: self.user };
+        let commands = self.batch.iter().filter_map(|(_, request)| request.command());
+        let followers = self.core.blocked_clients().on_submit(commands);
+        // If this thread ran the core loop, a push would be proposed before another thread's client
+        // could follow it.
+        let reactor = followers.last().map_or(&self.reactor, |last| self.core.reactor(last.connection));
+        let wakers = followers.into_iter().map(|follower| follower.waker);
         let event = Event::Requests(sender, mem::take(&mut self.batch));
-        let (refusal, batch) = match self.reactor.try_submit(event) {
+        let (refusal, batch) = match reactor.try_submit_and_wake(event, wakers) {
             Ok(()) => return Ok(()),
             Err(TrySendError::Full(Event::Requests(_, batch))) => (NotExecuted::Busy(Overload::Inbox), batch),
             Err(TrySendError::Disconnected(Event::Requests(_, batch))) => (NotExecuted::Stopping, batch),

@@ -150,7 +150,18 @@ impl Reactor {
     /// Submits an event to the core, or fails if the core's inbox is full. The core loop runs
     /// later, so the caller may hold locks.
     pub(crate) fn try_submit(&self, event: Event) -> Result<(), TrySendError<Event>> {
+        self.try_submit_and_wake(event, [])
+    }
+
+    /// Like [`Reactor::try_submit`], but lets some of this thread's tasks run before the core loop
+    /// does, so that their events follow this one in the same iteration.
+    pub(crate) fn try_submit_and_wake(
+        &self,
+        event: Event,
+        tasks: impl IntoIterator<Item = Waker>,
+    ) -> Result<(), TrySendError<Event>> {
         self.inbox.try_push(event)?;
+        tasks.into_iter().for_each(Waker::wake);
         self.work.notify_one();
         Ok(())
     }

@@ -42,6 +42,8 @@ const UNANSWERED_MAX: usize = 16;
 const TYPE_CHANGES: [&str; 3] =
     ["RPUSH {awaited}other bait", "SET {awaited}other text", "DEL {awaited}other"];
 
+const PUSH_SCRIPT: &str = "return(redis.call('RPUSH',KEYS[1],ARGV[1]))";
+
 /// The channel of expired keys. The checks follow the keys with this prefix, which expire once.
 const EXPIRED: &str = "__keyevent@0__:expired";
 const EXPIRING: &str = "{left}expiring-";
@@ -154,7 +156,17 @@ impl Applications {
             Role::Observer => (0..rng.within((1, 8))).map(|_| observe(rng)).collect(),
             Role::Producer if rng.chance(0.5) => {
                 self.jobs.on_push(name.clone().into(), Queue::PoppedList);
-                vec![(format!("RPUSH {{awaited}}{} {name}", rng.below(2)), Expected::Pushed(name.into()))]
+                let key = format!("{{awaited}}{}", rng.below(2));
+                let push = |text| (text, Expected::Pushed(name.clone().into()));
+                match self.names % 4 {
+                    0 => vec![push(format!("EVAL {PUSH_SCRIPT} 1 {key} {name}"))],
+                    // A worker may follow a script that only declares its key.
+                    1 => vec![
+                        (format!("EVAL return(0) 1 {key}"), Expected::Any),
+                        push(format!("RPUSH {key} {name}")),
+                    ],
+                    _ => vec![push(format!("RPUSH {key} {name}"))],
+                }
             }
             Role::Producer if !*watches && rng.chance(0.5) => {
                 *watches = true;

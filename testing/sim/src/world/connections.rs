@@ -296,7 +296,7 @@ impl State {
             }
             (b"BLPOP" | b"XREADGROUP", None) => {
                 let call = parse(words).blocking_call().ok().flatten().expect("the request is valid");
-                Action::Task(wait_for_data(call, waited, self.node, self.blocked.clone(), |_, _| None))
+                Action::Task(wait_for_data(call, waited, self.node, 0, self.blocked.clone(), |_, _| None))
             }
             (_, None) if self.proxy.is_some() => {
                 Action::Request(Request::Plain(parse_in(self.database, words).through_proxy()))
@@ -449,6 +449,10 @@ impl World {
                 && request.command().is_some_and(|own| !own.is_read() && own.keys().next().is_some())
             {
                 connection.pop = Some(number);
+            }
+            for follower in connection.host.state.blocked.on_submit(request.command()) {
+                self.counts.add("workers woken to follow a push", 1);
+                follower.waker.wake();
             }
             self.on_request(server, CONNECTED, u64::from(id) << 32 | u64::from(number), request, true);
         }

@@ -92,6 +92,8 @@ flags! {
     NO_DATABASE = 33;
     /// The command needs access to all databases.
     ALL_DATABASES = 34;
+    /// The command normally adds an element to its first key that a blocked client can take.
+    PUSHES = 35;
 }
 
 bitflags! {

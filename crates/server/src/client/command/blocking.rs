@@ -51,6 +51,7 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
         call,
         waited,
         service.settings.node,
+        state.client.connection(),
         service.core.blocked_clients().clone(),
         unblocked,
     )))
