@@ -33,9 +33,16 @@ class Replicated(Target):
 @contextlib.contextmanager
 def generator(target, workload, suffix=(), connections="keep", allows_nulls=False):
     """Runs generator.c. Each pipeline ends with the lines in `suffix`, which don't count as operations."""
-    lines = [*workload.lines * workload.in_flight, *suffix]
+
+    def steps(requests):
+        for step in requests.split(" | "):
+            lines = [*dataclasses.replace(workload, requests=step).lines * workload.in_flight, *suffix]
+            yield from (len(lines), "".join(encode(line.split()).decode() for line in lines))
+
     command = [compiled(ROOT / "bench/generator.c", "generator", "-O2"), target.host, target.port, workload.database]
-    command += [workload.clients, connections, workload.keys, len(lines), "".join(encode(line.split()).decode() for line in lines)]
+    command += [workload.clients, connections, workload.keys, *steps(workload.requests)]
+    if workload.worker:
+        command += ["workers", *steps(workload.worker)]
 
     def run(seconds):
         print(seconds, file=process.stdin, flush=True)

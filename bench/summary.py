@@ -7,6 +7,7 @@ import etcd
 import loads
 import pages
 import proxied
+import queues
 import rates
 import region
 from cluster import install
@@ -22,7 +23,7 @@ COLUMNS = {
 }
 SHAPES = {"one connection": (1, 1), "500 connections": (500, 1), "50 connections, pipelines of 16": (50, 16)}
 PACE = rates.Pace(turns=3, seconds=4)
-WORKLOADS = [
+STRING_WORKLOADS = [
     dataclasses.replace(workload.shaped(*shape), title=f"{workload.title}, {title}")
     for workload in (loads.GET, loads.SET)
     for title, shape in SHAPES.items()
@@ -32,17 +33,20 @@ ZONE_WORKLOADS = {"near": [region.GET, region.SET], "far": [region.GET, region.S
 
 
 def throughput(options):
-    workloads, rows = rates.chosen(options, WORKLOADS), []
+    of_strings, rows = rates.chosen(options, STRING_WORKLOADS), []
+    workloads = of_strings + rates.chosen(options, queues.WORKLOADS)
     assert workloads, "--only matches no workload"
-    known = proxied.systems(options) | {ETCD: lambda port: etcd.members(port, workloads[0].keys)}
-    with rates.started(options, {name: known[name] for name in COLUMNS}) as targets:
-        store([target for name, target in targets.items() if name != ETCD], workloads)
+    known = proxied.systems(options) | {ETCD: lambda port: etcd.members(port, of_strings[0].keys)}
+    with rates.started(options, {name: known[name] for name in COLUMNS if of_strings or name != ETCD}) as targets:
+        without_etcd = {name: target for name, target in targets.items() if name != ETCD}
+        store(without_etcd.values(), workloads)
         for workload in workloads:
-            turns = loads.take_turns(options, targets, workload, PACE)
+            turns = loads.take_turns(options, targets if workload in of_strings else without_etcd, workload, PACE)
             cells = {COLUMNS[name]: f"{cell(some, 'rate')} {loads.spread(some, 'rate')} ({cell(some, 'p99_ms')} ms)" for name, some in turns.items()}
             rows.append({"requests per second (p99 latency)": workload.title, **cells})
     notes = f"{loads.pace_of(options, PACE)} The percentages show the furthest turn."
     notes += " Latency is measured to the last reply of a pipeline, including Redis's `WAIT`."
+    notes += " The last three rows count whole locks and jobs, and a queue's latency is that of its pushes."
     return f"{pages.markdown(rows)}\n\n{notes} Pontoon's figures are from {pages.build(options.pontoon)}."
 
 

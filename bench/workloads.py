@@ -98,7 +98,10 @@ def evalsha(script):
 
 @dataclasses.dataclass(frozen=True)
 class Workload:
-    """In `requests`, a semicolon separates the lines, and each # is a random number below `keys`."""
+    """In `requests`, a semicolon separates the lines, and each # is a random number below `keys`.
+
+    For generator.c, a vertical bar separates round trips, and `worker` has the requests that finish a job.
+    """
 
     title: str
     requests: str
@@ -108,6 +111,7 @@ class Workload:
     in_flight: int = 16
     load: Callable | None = None
     database: int = 0
+    worker: str = ""
 
     @property
     def lines(self):

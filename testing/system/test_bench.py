@@ -14,10 +14,12 @@ def test_bench(pontoon):
 
 @pytest.mark.tools("redis")
 def test_generator():
-    def generate(seconds, *lines):
-        pipeline = b"".join(encode(line.split()) for line in lines).decode()
+    def step(*lines):
+        return [len(lines), b"".join(encode(line.split()) for line in lines).decode()]
+
+    def generate(seconds, *lines, then=()):
         program = compiled(ROOT / "bench/generator.c", "generator", "-O2")
-        return map(float, run(program, "127.0.0.1", PORT, 1, 4, "keep", 1000, len(lines), pipeline, input=f"{seconds}\n").split())
+        return map(float, run(program, "127.0.0.1", PORT, 1, 4, "keep", 1000, *step(*lines), *then, input=f"{seconds}\n").split())
 
     with Programs() as programs:
         programs.spawn("redis", ["redis-server", "--port", PORT, "--dir", programs.directory])
@@ -35,3 +37,13 @@ def test_generator():
 
         with pytest.raises(AssertionError):
             generate(0, "PING", "INCR large")
+
+        # Each step is a round trip, and the first random number lasts for all of them.
+        *_, nulls = generate(0.1, "SET __client_n__:__rand_1st__ 1", then=step("GETDEL __client_n__:__rand_1st__"))
+        assert nulls == 0
+
+        redis.call("XGROUP", "CREATE", "jobs", "all", "$", "MKSTREAM")
+        worker = step("XREADGROUP GROUP all __client_n__ COUNT 1 BLOCK 0 STREAMS jobs >") + step("XACK jobs all __entry_id__", "INCR done")
+        jobs, *_ = generate(0.1, "XADD jobs * job 1", then=["workers", *worker])
+        assert jobs == int(redis.call("XLEN", "jobs")) == int(redis.call("GET", "done"))
+        assert redis.call("XPENDING", "jobs", "all", "-", "+", 1) == []
