@@ -128,7 +128,9 @@ def finds_slow_disk():
     cluster.call(1, "EVAL", FILL, 0, MARKUP)
     cluster.call(2, "DEBUG", "SLEEP", "0.1")
     see("execution on server 2")
-    page.get_by_role("group", name="Slowest requests").wait_for()
+    page.get_by_role("group", name="Slowest requests").get_by_text("user default · database 0").first.wait_for()
+    page.get_by_role("group", name="Load by user").get_by_text("default").wait_for()
+    assert [row[0] for row in rows_of(page.get_by_role("group", name="Load by database"))] == ["0"]
 
 
 def read_contents():

@@ -35,6 +35,7 @@ macro_rules! display_as_in_json {
 }
 
 mod health;
+mod load;
 mod problem;
 mod slow;
 mod status;
@@ -44,6 +45,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 pub use self::{
     health::{Change, Fault, Health, Link, MemberHealth, Part, Slowness, StandbyHealth, Verdict},
+    load::{Load, Usage},
     problem::{Cause, Diagnosis, Problem},
     slow::{SlowReport, SlowRequest},
     status::{

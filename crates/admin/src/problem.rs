@@ -98,6 +98,8 @@ pub enum Cause {
     LittleCpuTime,
     /// Committed writes are waiting a long time to be applied.
     WriteStalls,
+    /// One user's writes take most of the apply thread's time, and other users are waiting.
+    HeavyUser,
     /// The server's clock disagrees with the other servers' clocks.
     WrongClock,
     /// Commands have found corrupt values.

@@ -4,6 +4,8 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use serde::{Deserialize, Serialize};
 
+use crate::Load;
+
 /// The reply to `PONTOON SLOW`: slow requests from every server in a shard.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -14,6 +16,12 @@ pub struct SlowReport {
     pub slowest: Vec<SlowRequest>,
     /// Per-command call count and total time in microseconds.
     pub commands: BTreeMap<String, (u64, u64)>,
+    /// The load of the last minute. Servers before 0.3.0 contribute nothing to it.
+    pub load: Load,
+    /// The number of seconds that `load` covers, which is less than 60 after a start.
+    pub load_seconds: u64,
+    /// Whether other users' names are left out, because the user isn't allowed to see them.
+    pub hides_users: bool,
     /// Members whose requests are missing, because they didn't answer in time.
     pub silent: Vec<u64>,
     /// The id of the server that produced this report.
@@ -30,6 +38,10 @@ pub struct SlowRequest {
     pub age_ms: u64,
     /// The request's duration in microseconds.
     pub time_us: u64,
+    /// The client's user, escaped, or `None` if that is unknown or [hidden](SlowReport::hides_users).
+    pub user: Option<String>,
+    /// The database that the client had selected, or `None` if the server doesn't report it.
+    pub database: Option<u8>,
     /// The command's name, in upper case.
     pub command: String,
     /// The first few arguments, escaped, or `None` if the user isn't allowed to see them.
@@ -54,6 +66,8 @@ impl SlowReport {
             self.silent.retain(|node| *node != other.server);
             self.requests.extend(other.requests);
             self.slowest.extend(other.slowest);
+            self.load.add(&other.load);
+            self.load_seconds = self.load_seconds.max(other.load_seconds);
             for (name, (calls, time_us)) in other.commands {
                 let sum = self.commands.entry(name).or_default();
                 *sum = (sum.0.saturating_add(calls), sum.1.saturating_add(time_us));
@@ -63,10 +77,20 @@ impl SlowReport {
         self.requests.truncate(Self::REQUESTS_MAX);
         self.slowest.sort_by_key(|request| Reverse(request.time_us));
         self.slowest.truncate(Self::REQUESTS_MAX);
+        self.load.truncate();
     }
 
     /// Removes the arguments of all requests, for a user who may not see them.
     pub fn hide_arguments(&mut self) {
         self.requests.iter_mut().chain(&mut self.slowest).for_each(|request| request.arguments = None);
+    }
+
+    /// Removes the names of all users except `own`, for a user who may not see them.
+    pub fn hide_users(&mut self, own: &str) {
+        for request in self.requests.iter_mut().chain(&mut self.slowest) {
+            request.user.take_if(|user| user != own);
+        }
+        self.load.users.retain(|user, _| user == own);
+        self.hides_users = true;
     }
 }

@@ -28,6 +28,7 @@ mod hanging_disk;
 mod impatient_clients;
 mod isolation;
 mod lab;
+mod load;
 mod local_reads;
 mod log_output;
 mod members;

@@ -114,6 +114,7 @@ pub use machine::{
     step_limit::{CostlyFailure, FailureCause},
     system::ClusterRecord,
     verify::{Findings, find_corruption, verify},
+    write_cost::WriteCost,
 };
 pub use pontoon_lua::REDIS_VERSION;
 pub use pontoon_resp::{Reply, cluster::Slot};

@@ -20,6 +20,7 @@ pub(crate) mod split;
 pub(crate) mod step_limit;
 pub(crate) mod system;
 pub(crate) mod verify;
+pub(crate) mod write_cost;
 
 use std::{mem, sync::Arc};
 
@@ -34,7 +35,7 @@ use self::{session::Sessions, slow_steps::SlowSteps};
 use crate::{
     Applied, Audit, ClusterTime, Command, Corruption, CostlyFailure, Database, Entry, Levels, Limit, Limits,
     Lookups, Members, Observer, Outcome, ReadAhead, Reply, Seq, SessionId, SessionKind, Store, StoreError,
-    WaitKey,
+    WaitKey, WriteCost,
     codec::Encoding,
     data::{
         counts::Counts,
@@ -108,6 +109,7 @@ pub struct Machine<S> {
     cross_slot_writes: Vec<(&'static str, Database)>,
     refusals: Vec<Limit>,
     costly_failures: Vec<CostlyFailure>,
+    write_costs: Vec<WriteCost>,
     /// The kinds of work in the latest batch.
     features: Features,
     /// The error from a failed `apply`, after which the in-memory fields are ahead of the store.
@@ -169,6 +171,7 @@ impl<S: Store> Machine<S> {
             cross_slot_writes: Vec::new(),
             refusals: Vec::new(),
             costly_failures: Vec::new(),
+            write_costs: Vec::new(),
             features: Features::default(),
             failed: None,
         })
@@ -320,6 +323,11 @@ impl<S: Store> Machine<S> {
         &self.costly_failures
     }
 
+    /// The work of each of this server's requests in the latest batch.
+    pub fn write_costs(&self) -> &[WriteCost] {
+        &self.write_costs
+    }
+
     /// Total work of the slow writes in the applied entries, for [`Proposer`](crate::Proposer).
     pub fn slow_steps(&self) -> u64 {
         self.slow_steps.total
@@ -459,6 +467,7 @@ impl<S: Store> Machine<S> {
         self.cross_slot_writes.clear();
         self.refusals.clear();
         self.costly_failures.clear();
+        self.write_costs.clear();
         let mut applier = EntryApplier {
             applied: &mut self.applied,
             members: &mut self.members,
@@ -474,6 +483,7 @@ impl<S: Store> Machine<S> {
             reaper: &mut self.reaper,
             slow_steps: &mut self.slow_steps,
             costly_failures: &mut self.costly_failures,
+            write_costs: &mut self.write_costs,
             state: &mut state,
             read_ahead: &mut self.read_ahead,
             is_served,

@@ -21,7 +21,7 @@ mod withdrawals;
 use std::{collections::BTreeMap, sync::Arc};
 
 use pontoon_kv::{
-    ConfState, DiskSpace, Entry, Index, Members, NodeId, SessionId, Term,
+    ConfState, DiskSpace, Entry, Index, Members, NodeId, Principal, Seq, SessionId, Term,
     mutants::{Mutant, planted},
 };
 use raft::{GetEntriesContext, RawNode, StateRole, eraftpb};
@@ -244,6 +244,12 @@ impl Replica {
     /// open. Pass it to [`Machine::apply_for`](pontoon_kv::Machine::apply_for).
     pub fn session(&self) -> Option<SessionId> {
         self.requests.session()
+    }
+
+    /// Returns the user who sent a write in this server's [session](Replica::session). Call this
+    /// before [`Input::Applied`] delivers the write's outcome.
+    pub fn user_of_write(&self, session: SessionId, seq: Seq) -> Option<Principal> {
+        self.requests.user_of_write(session, seq)
     }
 
     /// Returns the member's current role, log positions and queue sizes.

@@ -23,7 +23,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use pontoon_kv::{
     CallId, Change, ClusterId, Command, CostlyFailure, DiskSpace, Guard, Index, Members, NodeId, Outcome,
-    Proposal, Proposals, Proposer, Refusal, SessionId, SessionKind, WaitKey, WriteId,
+    Principal, Proposal, Proposals, Proposer, Refusal, Seq, SessionId, SessionKind, WaitKey, WriteId,
 };
 use raft::eraftpb;
 
@@ -115,6 +115,10 @@ impl Requests {
 
     pub(crate) fn session(&self) -> Option<SessionId> {
         self.session.id()
+    }
+
+    pub(crate) fn user_of_write(&self, session: SessionId, seq: Seq) -> Option<Principal> {
+        self.session.user(session, seq)
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -131,21 +131,8 @@ pub fn describe_problems<'a>(problems: impl IntoIterator<Item = &'a Problem>) ->
 }
 
 fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {
-    /// Longer requests are truncated, so that the cause stays on the screen.
-    const REQUEST_CHARS_MAX: usize = 48;
-    let line = |request: &SlowRequest| {
-        let words = [&request.command].into_iter().chain(request.arguments.iter().flatten());
-        let mut words = words.map(String::as_str).collect::<Vec<_>>().join(" ");
-        if let Some((end, _)) = words.char_indices().nth(REQUEST_CHARS_MAX) {
-            words.replace_range(end.., "...");
-        }
-        let age = age(request.age_ms / 1000);
-        let ms = request.time_us / 1000;
-        let cause_ms = request.cause_us / 1000;
-        format!("{age:>7} ago {ms:>5} ms  {words}: {cause_ms} ms {}\n", request.cause)
-    };
     let shown = if wants_slowest { &report.slowest } else { &report.requests };
-    let mut text: String = shown.iter().rev().map(line).collect();
+    let mut text: String = shown.iter().rev().map(describe_request).collect();
     if text.is_empty() {
         text.push_str("no slow requests\n");
     }
@@ -156,6 +143,16 @@ fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {
         let ms = slowest.time_us / 1000;
         text.push_str(&format!("{age} ago, a request took {ms} ms: use --slowest to see it\n"));
     }
+    // A single user is no news.
+    if let users @ [_, _, ..] = &report.load.busiest_users()[..] {
+        let times =
+            users.iter().take(3).map(|(user, usage)| format!("{user} {} ms", usage.execution_us() / 1000));
+        let times = times.collect::<Vec<_>>().join(", ");
+        text.push_str(&format!(
+            "most execution time in the last {} s, by user: {times}\n",
+            report.load_seconds
+        ));
+    }
     text.extend(
         report
             .silent
@@ -163,6 +160,34 @@ fn describe_report(report: &SlowReport, wants_slowest: bool) -> String {
             .map(|server| format!("server {server} didn't respond, so its requests are missing\n")),
     );
     text
+}
+
+fn describe_request(request: &SlowRequest) -> String {
+    /// Longer requests are truncated, so that the cause stays on the screen.
+    const REQUEST_CHARS_MAX: usize = 48;
+    /// A script's source is truncated first, so that its keys fit.
+    const SCRIPT_CHARS_MAX: usize = 12;
+    let truncate = |text: &mut String, chars_max| {
+        if let Some((end, _)) = text.char_indices().nth(chars_max) {
+            text.replace_range(end.., "...");
+        }
+    };
+    let mut words = vec![request.command.clone()];
+    words.extend(request.arguments.iter().flatten().cloned());
+    if let Some(script) = words.get_mut(1).filter(|_| request.command.starts_with("EVAL")) {
+        truncate(script, SCRIPT_CHARS_MAX);
+    }
+    let mut words = words.join(" ");
+    truncate(&mut words, REQUEST_CHARS_MAX);
+    let origin = match (&request.user, request.database) {
+        (Some(user), Some(database)) => format!(" (user {user}, database {database})"),
+        (None, Some(database)) => format!(" (database {database})"),
+        (_, None) => String::new(),
+    };
+    let age = age(request.age_ms / 1000);
+    let ms = request.time_us / 1000;
+    let cause_ms = request.cause_us / 1000;
+    format!("{age:>7} ago {ms:>5} ms  {words}: {cause_ms} ms {}{origin}\n", request.cause)
 }
 
 fn age(seconds: u64) -> String {

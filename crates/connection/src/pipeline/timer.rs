@@ -3,15 +3,19 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use pontoon_kv::registry::Spec;
+use pontoon_kv::{Database, Principal, registry::Spec};
 
-/// A request's command and start time.
+/// A request's command, origin and start time.
 #[derive(Debug)]
 pub struct RequestTimer {
     /// The command or subcommand to which the request is attributed.
     pub command: &'static Spec,
     /// The first words of the request.
     pub words: Vec<Bytes>,
+    /// The connection's user when the request arrived. A pipelined `AUTH` may have changed it since.
+    pub user: Principal,
+    /// The connection's database when the request arrived.
+    pub database: Database,
     /// When the request was submitted. For a blocking command, this refers to the latest attempt.
     since: Option<Instant>,
 }
@@ -19,7 +23,7 @@ pub struct RequestTimer {
 impl RequestTimer {
     /// Creates the timer of a request that hasn't been submitted.
     pub fn new(command: &'static Spec, words: Vec<Bytes>) -> RequestTimer {
-        RequestTimer { command, words, since: None }
+        RequestTimer { command, words, user: Principal::default(), database: Database::FIRST, since: None }
     }
 
     /// Copies the words, so that a long-running request doesn't keep the client's entire input

@@ -116,6 +116,11 @@ impl Command {
         self.database
     }
 
+    /// Like [`Command::database`], but for a `BATCH`, the database of its first command.
+    pub fn first_database(&self) -> Database {
+        self.parts().first().map_or(self.database, Command::database)
+    }
+
     /// Arguments without the command's name. A `BATCH` has [`Command::parts`] instead.
     pub fn args(&self) -> &[Bytes] {
         self.args.as_slice()

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     Applied, Change, ClusterTime, Command, ConfState, CostlyFailure, Database, DecodeError, Entry, Guard,
     Levels, Limit, Limits, Lookups, Members, Outcome, Proposal, ReadAhead, Refusal, Reply, Seq, SessionId,
-    StoreError, WaitKey, WriteId, WriteKind,
+    StoreError, WaitKey, WriteCost, WriteId, WriteKind,
     data::{
         databases::Databases,
         expiry::{self, ExpiryIndex},
@@ -72,6 +72,7 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) reaper: &'a mut Reaper,
     pub(super) slow_steps: &'a mut SlowSteps,
     pub(super) costly_failures: &'a mut Vec<CostlyFailure>,
+    pub(super) write_costs: &'a mut Vec<WriteCost>,
     pub(crate) state: &'a mut Overlay<'s>,
     pub(super) read_ahead: &'a mut ReadAhead,
     /// Whether the caller needs the outcomes of the requests in a server's session.
@@ -207,8 +208,12 @@ impl EntryApplier<'_, '_> {
             if !self.state.indexes.debts.is_empty() {
                 background::after_request(self.state, &self.members.limits)?;
             }
-            if let Proposal::Server { command, .. } = proposal {
-                self.slow_steps.count(command, self.state.usage.steps - steps_before, is_late, self.state);
+            if let Proposal::Server { session, seq, command, .. } = proposal {
+                let steps = self.state.usage.steps - steps_before;
+                self.slow_steps.count(command, steps, is_late, self.state);
+                if wanted && let Some(cost) = WriteCost::of(*session, *seq, command, steps) {
+                    self.write_costs.push(cost);
+                }
             }
             if wanted {
                 outcomes.push((proposal.wait_key(), outcome));

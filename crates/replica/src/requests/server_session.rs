@@ -5,7 +5,9 @@ use std::{
     ops::Range,
 };
 
-use pontoon_kv::{CallId, Command, Guard, Outcome, Proposal, Refusal, Seq, SessionId, SessionKind, WriteId};
+use pontoon_kv::{
+    CallId, Command, Guard, Outcome, Principal, Proposal, Refusal, Seq, SessionId, SessionKind, WriteId,
+};
 
 use super::{
     Answers, GiveUp, RetryTimeout, Waiter,
@@ -288,9 +290,22 @@ impl ServerSession {
         }
     }
 
+    /// Returns the user who sent a proposed write, even if the write has timed out.
+    pub(crate) fn user(&self, session: SessionId, seq: Seq) -> Option<Principal> {
+        if self.id != Some(session) {
+            return None;
+        }
+        match self.position(seq) {
+            Some(at) => Some(self.writes[at].sender.user),
+            None => self.abandoned.get(&seq.0).map(Origin::user),
+        }
+    }
+
     fn position(&self, seq: Seq) -> Option<usize> {
-        let at = match self.writes.front() {
-            Some(write) if write.seq == seq.0 => 0,
+        // The numbers are consecutive, unless a write has ended out of order.
+        let distance = seq.0.wrapping_sub(self.writes.front()?.seq) as usize;
+        let at = match self.writes.get(distance) {
+            Some(write) if write.seq == seq.0 => distance,
             _ => self.writes.partition_point(|write| write.seq != 0 && write.seq < seq.0),
         };
         self.writes.get(at).filter(|write| write.seq == seq.0).map(|_| at)

@@ -350,6 +350,10 @@ impl Origin {
             arrived_at,
         })
     }
+
+    pub(crate) fn user(&self) -> Principal {
+        self.kind.user
+    }
 }
 
 /// One user's calls of one script or command in one database.

@@ -1,9 +1,13 @@
 //! The Prometheus endpoint, `/metrics`. `docs/operations/monitor.md` explains which metrics to
 //! watch.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::{
+    collections::BTreeMap,
+    fmt::Display,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
-use pontoon_admin::{DatabaseStatus, Role, ServerStatus, Verdict};
+use pontoon_admin::{DatabaseStatus, Role, ServerStatus, Usage, Verdict};
 use pontoon_resp::cluster::SlotRange;
 
 use crate::{
@@ -18,6 +22,7 @@ pub(super) fn text(service: &Service) -> String {
     let shard = slots.map(|slots| label("shard", slots.shard()));
     let mut exposition = Exposition::new(shard.unwrap_or_default());
     add_requests(&mut exposition, service);
+    add_load(&mut exposition, service);
     add_clients(&mut exposition, service);
     add_cluster(&mut exposition, service, &status);
     add_health(&mut exposition, service, &status);
@@ -65,6 +70,37 @@ fn add_requests(exposition: &mut Exposition, service: &Service) {
         "Bytes received from (in) and sent to (out) clients.",
         network.map(|(direction, bytes)| {
             ([label("side", "client"), label("direction", direction)].concat(), bytes)
+        }),
+    );
+}
+
+fn add_load(exposition: &mut Exposition, service: &Service) {
+    let mut load = service.core.load_totals().to_load();
+    load.truncate();
+    let names = ["pontoon_user_requests_total", "pontoon_user_execution_seconds_total"];
+    add_usages(exposition, names, "user", &load.users);
+    let names = ["pontoon_database_requests_total", "pontoon_database_execution_seconds_total"];
+    add_usages(exposition, names, "database", &load.databases);
+}
+
+fn add_usages(
+    exposition: &mut Exposition,
+    [requests, execution]: [&str; 2],
+    subject: &'static str,
+    usages: &BTreeMap<impl Display, Usage>,
+) {
+    exposition.counters(
+        requests,
+        &format!("Commands on data from this server's clients, by {subject}."),
+        usages.iter().map(|(name, usage)| (label(subject, name), usage.requests)),
+    );
+    exposition.counters(
+        execution,
+        &format!("Time spent executing the requests of this server's clients, by {subject} and thread."),
+        usages.iter().flat_map(|(name, usage)| {
+            [("apply", usage.apply_us), ("read", usage.read_us)].map(|(thread, us)| {
+                ([label(subject, name), label("thread", thread)].concat(), us as f64 / 1e6)
+            })
         }),
     );
 }

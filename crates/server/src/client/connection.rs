@@ -16,6 +16,7 @@ mod host;
 mod input;
 mod log;
 mod lost;
+mod meter;
 mod output;
 mod refusal;
 mod requests;
@@ -217,6 +218,7 @@ impl<'a> Connection<'a> {
                 core,
                 state,
                 output: Output::default(),
+                meter: meter::Meter::default(),
                 large_write: None,
                 delay: None,
                 notices,

@@ -1,4 +1,4 @@
-//! Decides which key names and arguments a user may see.
+//! Decides which key names, arguments and usernames a user may see.
 //!
 //! Redis's `SCAN` and `SLOWLOG` show the keys of all users. The console and `PONTOON SLOW` show
 //! only keys that the user may read.
@@ -7,6 +7,7 @@ use bytes::Bytes;
 use pontoon_kv::acl::User;
 
 use super::check_permissions;
+use crate::net::text::escape;
 
 /// The patterns of the keys that the user may read.
 pub(crate) fn readable_patterns(user: &User) -> Vec<Bytes> {
@@ -26,6 +27,12 @@ pub(crate) fn may_read_all_keys(user: &User) -> bool {
 pub(crate) fn may_see_arguments(user: &User) -> bool {
     let slow_log = ["slowlog", "get"].map(Bytes::from);
     may_read_all_keys(user) && check_permissions(user, &slow_log).is_ok()
+}
+
+/// Returns the user's own escaped name if that is the only one that the user may see.
+pub(crate) fn only_visible_user(user: &User) -> Option<String> {
+    let may_run = |subcommand| check_permissions(user, &["acl", subcommand].map(Bytes::from)).is_ok();
+    (!may_run("users") && !may_run("list")).then(|| escape(user.name()))
 }
 
 #[cfg(test)]

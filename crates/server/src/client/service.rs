@@ -7,7 +7,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use pontoon_admin::{Proxy, SlowReport};
+use pontoon_admin::{Diagnosis, Proxy, SlowReport};
 use pontoon_connection::protocol::{Role, Status};
 use pontoon_kv::{
     ClusterId, ClusterMode, FeatureLevel, Keyspace, Limits, Slot,
@@ -255,18 +255,20 @@ impl Service {
         if !permissions::may_see_arguments(user) {
             report.hide_arguments();
         }
+        if let Some(own) = permissions::only_visible_user(user) {
+            report.hide_users(&own);
+        }
         report
+    }
+
+    /// Diagnoses the cluster, and leaves out the indexes and users that `user` may not see.
+    pub(crate) async fn diagnose(&self, user: &User) -> Diagnosis {
+        self.diagnostics.diagnose(user, permissions::only_visible_user(user).as_deref()).await
     }
 
     fn own_slow_requests(&self) -> SlowReport {
         let totals = self.statistics.now(&self.core).requests;
-        slow::own(
-            self.settings.node.0,
-            &self.core,
-            &self.diagnostics.history.frames(),
-            &self.slow_log,
-            totals,
-        )
+        slow::own(self.settings.node.0, &self.core, &self.diagnostics.history, &self.slow_log, totals)
     }
 
     /// Answers the questions of other members, until the server stops.

@@ -14,13 +14,13 @@ use std::{
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
     task::{Context, Poll},
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
 use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
-use pontoon_kv::{ClusterTime, Command, Limits, Members, Principal, ReadContext, acl::Users};
+use pontoon_kv::{ClusterTime, Command, Database, Limits, Members, Principal, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Overload, Request, Ticket};
 use pontoon_resp::cluster::Pins;
 use tokio::sync::{
@@ -38,7 +38,11 @@ use super::{
 };
 use crate::{
     Status,
-    stats::{CorruptKeys, Metrics, command_counters::CommandTotals},
+    stats::{
+        CorruptKeys, Metrics,
+        command_counters::CommandTotals,
+        ledger::{Executor, LoadTotals},
+    },
 };
 
 /// Server conditions under which clients should switch to another server.
@@ -139,8 +143,7 @@ impl CoreHandle {
             if Arc::ptr_eq(wanted, reactor) && reactor.connect(id) {
                 let reactor = reactor.clone();
                 let core = self.clone();
-                let user = Principal::default();
-                return ClientHandle { id, user, batch: Vec::new(), last_batch_len: 0, reactor, core };
+                return ClientHandle { id, user: None, batch: Vec::new(), last_batch_len: 0, reactor, core };
             }
         }
     }
@@ -302,6 +305,23 @@ impl CoreHandle {
         totals
     }
 
+    /// The load of this server's clients since it started.
+    pub(crate) fn load_totals(&self) -> LoadTotals {
+        let users = self.shared.users.borrow().clone();
+        let mut totals = LoadTotals::new(&users);
+        self.shared.reactors.iter().for_each(|reactor| totals.add(&reactor.counters.ledger));
+        totals.add(&self.metrics().execution);
+        totals
+    }
+
+    /// Charges the time of reads to the users of their connections.
+    pub(crate) fn charge_reads(&self, times: &[(u32, (Database, Duration))]) {
+        let mut found = Vec::with_capacity(times.len());
+        self.shared.reactors.iter().for_each(|reactor| reactor.with_users(times, &mut found));
+        let times = found.into_iter().map(|(user, (database, time))| (user, database, time));
+        self.metrics().execution.charge(Executor::Read, times);
+    }
+
     /// The cluster's limits, as of the entries that this server has applied. They may change before
     /// a command is applied, so the state machine checks each command again.
     pub fn limits(&self) -> Limits {
@@ -386,8 +406,8 @@ impl CoreHandle {
 /// discarded.
 pub(crate) struct ClientHandle {
     id: u32,
-    /// The user to whom the next batch is attributed.
-    pub(crate) user: Principal,
+    /// The user to whom the next batch is attributed. `None` for the server's own requests.
+    user: Option<Principal>,
     /// Requests that aren't submitted yet.
     batch: Vec<(Ticket, Request)>,
     /// Capacity hint for the next batch.
@@ -400,6 +420,13 @@ impl ClientHandle {
     /// The connection's id on this server, from 1.
     pub(crate) fn id(&self) -> u32 {
         self.id
+    }
+
+    /// Attributes the next batches to this user.
+    pub(crate) fn set_user(&mut self, user: Principal) {
+        if self.user.replace(user) != Some(user) {
+            self.reactor.set_user(self.id, user);
+        }
     }
 
     /// Adds a request to the next batch. Its number must be unique among the connection's requests
@@ -426,7 +453,7 @@ impl ClientHandle {
             return Ok(());
         }
         self.last_batch_len = self.batch.len();
-        let sender = pontoon_replica::Sender { connection: self.id, user: self.user };
+        let sender = pontoon_replica::Sender { connection: self.id, user: self.user.unwrap_or_default() };
         let commands = self.batch.iter().filter_map(|(_, request)| request.command());
         let followers = self.core.blocked_clients().on_submit(commands);
         // If this thread ran the core loop, a push would be proposed before another thread's client

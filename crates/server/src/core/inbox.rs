@@ -17,7 +17,7 @@ use std::{
 
 use crossbeam_channel::{Receiver, SendError, Sender, TrySendError, bounded};
 use parking_lot::Mutex;
-use pontoon_kv::{ClusterTime, Command, Index, Outcome, WaitKey};
+use pontoon_kv::{ClusterTime, Command, Index, Outcome, WaitKey, WriteCost};
 use pontoon_replica::{Answer, Gossip, Input, Message, Request, Ticket};
 use pontoon_resp::cluster::ShardId;
 use tokio::sync::oneshot;
@@ -49,6 +49,10 @@ pub enum Event {
         next_work: Option<ClusterTime>,
         /// Total steps spent on slow writes in the entries applied so far.
         slow_steps: u64,
+        /// The work of each of this server's writes.
+        costs: Box<[WriteCost]>,
+        /// The mean time of a step in this batch, in nanoseconds.
+        step_ns: u64,
         /// Memory used by `outcomes`.
         bytes: u64,
     },

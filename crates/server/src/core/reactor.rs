@@ -23,6 +23,7 @@ use std::{
 use ahash::RandomState;
 use crossbeam_channel::TrySendError;
 use parking_lot::Mutex;
+use pontoon_kv::Principal;
 use pontoon_replica::{Answer, Ticket};
 use tokio::{
     runtime::{Builder, Handle},
@@ -69,6 +70,8 @@ impl<T> Default for Answers<T> {
 struct Recipient {
     answers: AnswerBatch,
     waker: Option<Waker>,
+    /// The user of the latest requests. `None` for the server's own connections.
+    user: Option<Principal>,
 }
 
 /// Handle on the event loop of one network thread, for the thread's tasks and for the core.
@@ -195,12 +198,23 @@ impl Reactor {
     /// Takes all answers that have arrived for a connection.
     pub(crate) fn poll_answers(&self, id: u32, context: &Context<'_>) -> Poll<AnswerBatch> {
         let mut connections = self.connections.lock();
-        let Recipient { answers, waker } = connections.get_mut(&id).expect("the connection is registered");
+        let Recipient { answers, waker, .. } =
+            connections.get_mut(&id).expect("the connection is registered");
         if answers.list.is_empty() {
             waker.get_or_insert_with(|| context.waker().clone()).clone_from(context.waker());
             return Poll::Pending;
         }
         Poll::Ready(std::mem::take(answers))
+    }
+
+    pub(crate) fn set_user(&self, id: u32, user: Principal) {
+        self.connections.lock().get_mut(&id).expect("the connection is registered").user = Some(user);
+    }
+
+    /// Replaces the id of each connection on this thread with its user, and drops all other items.
+    pub(crate) fn with_users<T: Copy>(&self, items: &[(u32, T)], found: &mut Vec<(Principal, T)>) {
+        let connections = self.connections.lock();
+        found.extend(items.iter().filter_map(|(id, item)| Some((connections.get(id)?.user?, *item))));
     }
 
     /// The number of connections and streams on this thread, including the server's own.

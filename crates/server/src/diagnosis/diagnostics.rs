@@ -120,8 +120,8 @@ impl Diagnostics {
     }
 
     /// Returns the cluster's health, and the problems that it and this server's history show.
-    /// Indexes that `user` may not see are left out.
-    pub(crate) async fn diagnose(&self, user: &User) -> Diagnosis {
+    /// Indexes that `user` may not see are left out, and so are users other than `only_user`.
+    pub(crate) async fn diagnose(&self, user: &User, only_user: Option<&str>) -> Diagnosis {
         let health = self.health().await;
         let server = self.settings.node.0;
         let frames = self.history.frames();
@@ -137,6 +137,7 @@ impl Diagnostics {
             frames: &frames,
             databases: &status::databases(&self.core),
             indexes: &self.core.status().indexes_of(user),
+            only_user,
             vector_cache_bytes: pontoon_storage::StateOptions::for_memory(store_bytes).vector_cache_bytes(),
             backup_age_s: self.backup_age_s(),
             archive: archive.as_ref(),

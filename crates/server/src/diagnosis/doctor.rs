@@ -10,6 +10,7 @@ mod archive;
 mod certificates;
 mod databases;
 mod divergence;
+mod heavy_user;
 mod leadership;
 mod limits;
 mod overload;
@@ -57,6 +58,8 @@ pub(crate) struct Case<'a> {
     pub(crate) frames: &'a [Arc<Frame>],
     pub(crate) databases: &'a [DatabaseStatus],
     pub(crate) indexes: &'a [IndexStatus],
+    /// The only user that may be named, if the reader isn't allowed to list users.
+    pub(crate) only_user: Option<&'a str>,
     /// The capacity of this server's vector cache.
     pub(crate) vector_cache_bytes: u64,
     /// `None`: the cluster has never had a backup.
@@ -78,6 +81,7 @@ impl Case<'_> {
         found.extend(databases::backfill(self));
         if let Some(latest) = self.frames.last() {
             found.extend(of_cluster(self, latest));
+            found.extend(heavy_user::problem(self));
             found.extend(limits::refusals(self));
             found.extend(latest.members.keys().filter_map(|server| limits::runaway_write(self, *server)));
             found.extend(latest.members.keys().filter_map(|server| limits::cold_write(self, *server)));
@@ -373,10 +377,12 @@ impl ServerChecks<'_> {
                 format!("Committed entries are waiting {wait} on server {}, which {text}", self.server);
             return Some(self.problem(Cause::WriteStalls, text, "iostat -x 1", Some(streak)));
         }
+        let heavy_user = heavy_user::until(self.case, self.latest.at - streak.age);
         let text = format!(
-            "Writes are stalling on server {}: they wait {} for slow commands or the data disk",
+            "Writes are stalling on server {}: they wait {} for slow commands or the data disk{}",
             self.server,
-            span(Duration::from_micros(streak.median))
+            span(Duration::from_micros(streak.median)),
+            heavy_user.map(|user| format!(", and {user}")).unwrap_or_default()
         );
         Some(self.problem(Cause::WriteStalls, text, &self.case.pontoon("slow"), Some(streak)))
     }

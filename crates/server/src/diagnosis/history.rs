@@ -10,7 +10,10 @@ use parking_lot::Mutex;
 use pontoon_admin::{Fault, Health, Proxy};
 use serde::{Deserialize, Serialize};
 
-use super::platform::Platform;
+use super::{
+    load::{LoadSample, RecentLoad},
+    platform::Platform,
+};
 
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) const HISTORY_TIME: Duration = Duration::from_secs(15 * 60);
@@ -41,6 +44,8 @@ pub(crate) struct Sample {
     /// Latency at p50, p99 and p99.9, or 0 if there were no such requests.
     pub(crate) read_us: [u64; 3],
     pub(crate) write_us: [u64; 3],
+    #[serde(skip_serializing_if = "LoadSample::is_empty")]
+    pub(crate) load: LoadSample,
     /// Median time of a write to the log. `None`: the server wrote nothing.
     pub(crate) fsync_us: Option<u64>,
     pub(crate) fsync_us_max: u64,
@@ -175,11 +180,12 @@ pub(crate) enum Event {
     Removed(u64),
 }
 
-/// The latest frames, and this server's own latest sample.
+/// The latest frames, and this server's own latest sample and recent load.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     frames: Mutex<VecDeque<Arc<Frame>>>,
     pub(crate) own: Mutex<Option<Sample>>,
+    pub(crate) load: RecentLoad,
 }
 
 impl History {

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! - `sampler` samples this server's metrics once a second. `history` keeps the samples of all
-//!   members.
+//!   members. `load` has the part of the samples that is about users and databases.
 //! - `doctor` has the rules that find problems. `platform` chooses the commands in its advice.
 //! - `slow_log` keeps slow requests, and `slow` names the cause of each.
 //! - `health` turns the replica's health into the verdict that all tools and pages show.
@@ -21,6 +21,7 @@ pub(crate) mod diagnostics;
 pub(crate) mod doctor;
 pub(crate) mod health;
 pub(crate) mod history;
+mod load;
 mod platform;
 pub(crate) mod sampler;
 pub(crate) mod slow;

@@ -15,6 +15,7 @@ use pontoon_storage::{DiskWatch, state::StallWatch};
 use super::{
     health,
     history::{History, Leadership, LimitSample, SAMPLE_INTERVAL, Sample},
+    load::LoadSample,
     platform::Platform,
 };
 use crate::{
@@ -22,6 +23,7 @@ use crate::{
     settings::Settings,
     stats::{
         Times,
+        ledger::LoadTotals,
         trace::{Stage, Stages},
     },
 };
@@ -51,6 +53,7 @@ struct Counters {
     uptime: Duration,
     reads: Times,
     writes: Times,
+    load: LoadTotals,
     fsyncs: Times,
     ticks: Times,
     disk_reads: u64,
@@ -85,6 +88,7 @@ impl Sampler {
         let status = core.status();
         let disk = core.metrics().disk();
         let new = self.growth(core, port.uptime);
+        history.load.add(&new.load, new.uptime);
         let per_second = |count: u64| (count as f64 / new.uptime.as_secs_f64()).round() as u64;
         let percentiles = |times: &Times| [50.0, 99.0, 99.9].map(|percent| times.percentile_us(percent));
         // An fsync that hangs appears in no histogram.
@@ -116,6 +120,7 @@ impl Sampler {
             writes: per_second(new.writes.count()),
             read_us: percentiles(&new.reads),
             write_us: percentiles(&new.writes),
+            load: LoadSample::of(&new.load, new.uptime),
             fsync_us: (new.fsyncs.count() > 0).then(|| new.fsyncs.percentile_us(50.0)).max(hanging_us),
             fsync_us_max: new.fsyncs.percentile_us(100.0).max(hanging_us.unwrap_or(0)),
             late_us: new.ticks.sum_us / new.ticks.count().max(1),
@@ -155,6 +160,7 @@ impl Sampler {
             uptime,
             reads,
             writes,
+            load: core.load_totals(),
             fsyncs: metrics.log_sync.get(),
             ticks: metrics.core_late.get(),
             disk_reads: self.state_disk.slow_reads(),
@@ -164,6 +170,7 @@ impl Sampler {
         now.uptime -= before.uptime;
         now.reads.subtract(&before.reads);
         now.writes.subtract(&before.writes);
+        now.load = now.load.since(&before.load);
         now.fsyncs.subtract(&before.fsyncs);
         now.ticks.subtract(&before.ticks);
         now.disk_reads -= before.disk_reads;

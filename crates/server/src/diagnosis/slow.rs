@@ -1,6 +1,7 @@
 //! The slow requests of all servers, each with its cause.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -9,7 +10,7 @@ use pontoon_admin::{SlowReport, SlowRequest, name_servers};
 use pontoon_kv::NodeId;
 
 use super::{
-    history::{Frame, SAMPLE_INTERVAL},
+    history::{Frame, History, SAMPLE_INTERVAL},
     slow_log::{Entry, SlowLog},
 };
 use crate::{
@@ -25,11 +26,14 @@ const ARGUMENTS_MAX: usize = 5;
 pub(crate) fn own(
     server: u64,
     core: &CoreHandle,
-    frames: &[Arc<Frame>],
+    history: &History,
     slow_log: &SlowLog,
     totals: CommandTotals,
 ) -> SlowReport {
     let membership = core.status().replica.membership;
+    let frames = &history.frames();
+    let users = core.users().borrow().clone();
+    let names: BTreeMap<_, _> = users.iter().map(|user| (user.principal(), user.name())).collect();
     let describe = |entry: Entry| {
         let stages =
             Stage::ALL.into_iter().map(|(stage, name)| (name, entry.stages.get(stage).as_micros() as u64));
@@ -40,6 +44,8 @@ pub(crate) fn own(
             server,
             age_ms: entry.ended.elapsed().as_millis() as u64,
             time_us: entry.time.as_micros() as u64,
+            user: names.get(&entry.user).map(|name| escape(name)),
+            database: Some(entry.database.number()),
             command: entry.words.first().map(|name| escape(name).to_uppercase()).unwrap_or_default(),
             arguments: Some(arguments),
             stages_us: stages.filter(|(_, us)| *us > 0).map(|(name, us)| (name.to_string(), us)).collect(),
@@ -48,7 +54,11 @@ pub(crate) fn own(
         }
     };
     let commands = totals.commands.into_iter().filter(|(_, calls)| calls.times.sum_us > 0);
+    let (load, load_seconds) = history.load.last_minute();
     SlowReport {
+        load,
+        load_seconds,
+        hides_users: false,
         requests: slow_log.newest(SlowReport::REQUESTS_MAX).into_iter().map(describe).collect(),
         slowest: slow_log.slowest(Instant::now()).into_iter().map(describe).collect(),
         commands: commands

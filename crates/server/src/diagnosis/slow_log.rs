@@ -9,7 +9,11 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_kv::registry::{BATCH, READONLY, Spec, WRITE};
+use pontoon_connection::RequestTimer;
+use pontoon_kv::{
+    Database, Principal,
+    registry::{BATCH, READONLY, WRITE},
+};
 
 use super::history::HISTORY_TIME;
 use crate::stats::trace::{Stage, Stages, Trace};
@@ -75,6 +79,8 @@ pub(crate) struct Entry {
     pub(crate) is_write: bool,
     /// The command and its arguments, shortened, without passwords.
     pub(crate) words: Vec<Bytes>,
+    pub(crate) user: Principal,
+    pub(crate) database: Database,
     pub(crate) address: SocketAddr,
     pub(crate) name: Bytes,
 }
@@ -100,12 +106,13 @@ impl SlowLog {
     /// Adds a request, and removes the oldest requests if the log exceeds its limits.
     pub(crate) fn add(
         &self,
-        (command, words): (&Spec, &[Bytes]),
+        request: &RequestTimer,
         time: Duration,
         trace: &Trace,
         address: SocketAddr,
         name: Bytes,
     ) {
+        let RequestTimer { command, user, database, .. } = *request;
         let ended = Instant::now();
         // Only commands on data have a number.
         let is_write = !command.has(READONLY) && (command.number != 0 || command.has(WRITE | BATCH));
@@ -115,9 +122,21 @@ impl SlowLog {
             () => Stages::only(Stage::Execution, time),
         };
         let at = UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs());
-        let words = shown(words);
+        let words = shown(&request.words);
         let mut entries = self.entries.lock();
-        let entry = Entry { id: entries.next_id, at, ended, time, stages, is_write, words, address, name };
+        let entry = Entry {
+            id: entries.next_id,
+            at,
+            ended,
+            time,
+            stages,
+            is_write,
+            words,
+            user,
+            database,
+            address,
+            name,
+        };
         entries.next_id += 1;
         entries.bytes += entry.bytes();
         let len_max = self.len_max.load(Ordering::Relaxed) as usize;
@@ -267,7 +286,7 @@ mod tests {
     fn add(log: &SlowLog, words: &[Bytes]) {
         let set = pontoon_kv::registry::find(b"set").expect("a command");
         log.add(
-            (set, words),
+            &RequestTimer::new(set, words.to_vec()),
             Duration::from_millis(20),
             &Trace::default(),
             ([127, 0, 0, 1], 1).into(),
@@ -308,7 +327,7 @@ mod tests {
         let get = pontoon_kv::registry::find(b"get").expect("a command");
         let pause = Duration::from_secs(1);
         let address = ([127, 0, 0, 1], 1).into();
-        log.add((get, &words("GET k")), pause, &Trace::default(), address, Bytes::new());
+        log.add(&RequestTimer::new(get, words("GET k")), pause, &Trace::default(), address, Bytes::new());
         (0..200).for_each(|_| add(&log, &words("SET k v")));
         let slowest = log.slowest(Instant::now());
         assert_eq!((slowest.len(), slowest[0].time), (SLOWEST_MAX, pause));

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 use pontoon_connection::reply::Outcome;
 use pontoon_kv::registry::{self, ADMIN, BATCH, Categories, READONLY, Spec, WRITE};
 
-use super::{Counter, Histogram, Times};
+use super::{Counter, Histogram, Times, ledger::Ledger};
 
 /// Maximum number of error codes that are counted separately. Scripts can invent any number of
 /// codes.
@@ -25,6 +25,8 @@ pub(crate) struct CommandCounters {
     of_server: Mutex<BTreeMap<&'static str, (&'static Spec, CallCounters)>>,
     /// Number of errors with each code. Readers hold the lock only briefly.
     errors: Mutex<BTreeMap<String, u64>>,
+    /// The requests of each user.
+    pub(crate) ledger: Ledger,
     pub(crate) requests: Counter,
     pub(crate) received_bytes: Counter,
     pub(crate) sent_bytes: Counter,
@@ -74,6 +76,7 @@ impl Default for CommandCounters {
             on_data: (0..numbers).map(|_| OnceLock::new()).collect(),
             of_server: Mutex::default(),
             errors: Mutex::default(),
+            ledger: Ledger::default(),
             requests: Counter::default(),
             received_bytes: Counter::default(),
             sent_bytes: Counter::default(),
@@ -177,11 +180,8 @@ impl CommandTotals {
 
 impl Calls {
     fn none(spec: &Spec) -> Calls {
-        let is_upkeep =
-            spec.is_in(Categories::CONNECTION) || spec.has(ADMIN) && !spec.is_in(Categories::KEYSPACE);
         let kind = match () {
-            // Archivers and proxies report progress and renew sessions even in an idle cluster.
-            () if is_upkeep => CommandKind::Other,
+            () if is_upkeep(spec) => CommandKind::Other,
             // `EXEC` may execute writes, and its time includes theirs.
             () if spec.has(WRITE | BATCH) => CommandKind::Write,
             () if spec.has(READONLY) => CommandKind::Read,
@@ -194,6 +194,16 @@ impl Calls {
     pub(crate) fn count(&self) -> u64 {
         self.times.count() + self.untimed
     }
+}
+
+/// Whether a command reads or writes data for an application, and so counts as its user's load.
+pub(crate) fn is_on_data(spec: &Spec) -> bool {
+    (spec.number != 0 || spec.has(BATCH)) && !is_upkeep(spec)
+}
+
+/// Archivers and proxies report progress and renew sessions even in an idle cluster.
+fn is_upkeep(spec: &Spec) -> bool {
+    spec.is_in(Categories::CONNECTION) || spec.has(ADMIN) && !spec.is_in(Categories::KEYSPACE)
 }
 
 #[cfg(test)]

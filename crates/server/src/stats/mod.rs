@@ -9,6 +9,7 @@ pub(crate) mod corrupt_keys;
 mod cross_slot;
 mod exposition;
 mod histogram;
+pub(crate) mod ledger;
 pub(crate) mod process;
 mod refusals;
 pub(crate) mod status;
@@ -43,6 +44,8 @@ pub(crate) struct Metrics {
     pub(crate) predecessors: companions::Companions,
     /// Hits and misses. Several threads execute commands, and each adds those of a whole batch.
     pub(crate) lookups: Mutex<pontoon_kv::Lookups>,
+    /// The execution time of the requests of this server's clients.
+    pub(crate) execution: ledger::Ledger,
     /// Durations of writes to the log disk.
     pub(crate) log_sync: Histogram,
     /// Delays of the core loop's ticks.

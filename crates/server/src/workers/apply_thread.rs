@@ -119,7 +119,7 @@ impl Applier {
             self.queued_outcomes.wait();
             self.pacer.wait(self.core.memory(), self.machine.limits());
             let members = self.machine.members().clone();
-            let outcomes = self.apply_batch(left, own_session)?;
+            let (outcomes, step_ns) = self.apply_batch(left, own_session)?;
             self.machine.audits().iter().for_each(log_audit);
             for (name, database) in self.machine.cross_slot_writes() {
                 self.core.metrics().cross_slot.add(name, *database);
@@ -159,7 +159,16 @@ impl Applier {
             self.pacer.add(bytes as usize);
             let next_work = self.machine.next_work();
             let slow_steps = self.machine.slow_steps();
-            self.core.blocking_submit(Event::Applied { index, outcomes, next_work, slow_steps, bytes });
+            let costs = self.machine.write_costs().into();
+            self.core.blocking_submit(Event::Applied {
+                index,
+                outcomes,
+                next_work,
+                slow_steps,
+                costs,
+                step_ns,
+                bytes,
+            });
         }
         Ok(())
     }
@@ -180,12 +189,12 @@ impl Applier {
         }
     }
 
-    /// Applies as many of the entries as fit into one batch.
+    /// Applies as many of the entries as fit into one batch. Also returns the nanoseconds per step.
     fn apply_batch(
         &mut self,
         entries: &[Entry],
         own_session: Option<SessionId>,
-    ) -> Result<Vec<(WaitKey, Outcome)>, StoreError> {
+    ) -> Result<(Vec<(WaitKey, Outcome)>, u64), StoreError> {
         let first = entries[0].index;
         let store = self.machine.store();
         // A write stall is the disk's fault, unless a long write has just filled the memtables.
@@ -194,12 +203,14 @@ impl Applier {
             true => self.watch.run(first, || store.wait_for_room())?,
             false => self.state.disk().run(|| store.wait_for_room())?,
         }
+        let steps_before = self.machine.steps();
         let started = Instant::now();
         let outcomes = self.watch.run(first, || self.machine.apply_for(own_session, entries))?;
         let work = started.elapsed();
         self.follows_long_write = work >= LONG_WRITE_MIN;
         self.limit_replay(work);
-        Ok(outcomes)
+        let steps = (self.machine.steps() - steps_before).max(1);
+        Ok((outcomes, work.as_nanos() as u64 / steps))
     }
 
     /// Adds `work` to the time spent on applying entries. Requests a flush of the state when the

@@ -8,7 +8,7 @@ use std::{
 
 use crossbeam_channel::{Receiver, Sender};
 use pontoon_connection::reply;
-use pontoon_kv::{Entry, GroupId, Index, Members};
+use pontoon_kv::{Entry, GroupId, Index, Members, WriteCost};
 use pontoon_replica::{
     Answer, Input, Message, MessageKind, NotExecuted, Outage, Output, Overload, Persist, Read, Replica, Role,
     SnapshotMeta, StepDownReason, Ticket,
@@ -27,7 +27,7 @@ use super::{
 use crate::{
     core::{CommittedEntries, CoreHandle, CoreLoop, Event, InTransit, Turn, handle::unix_ms},
     peer::{Peers, place_of},
-    stats::trace::Position,
+    stats::{ledger::Executor, trace::Position},
 };
 
 /// Maximum number of clock ticks per iteration of the core loop. After a pause of this process or
@@ -167,7 +167,8 @@ impl Core {
                 self.replica.step(Input::Gossip(gossip));
             }
             Event::Send(messages) => self.send(messages),
-            Event::Applied { index, outcomes, next_work, slow_steps, bytes } => {
+            Event::Applied { index, outcomes, next_work, slow_steps, costs, step_ns, bytes } => {
+                self.charge_writes(&costs, step_ns);
                 self.outcome_bytes += bytes;
                 // A connection may get its answer before this iteration ends.
                 self.handle.metrics().trace.update(|position| position.applied = index.0);
@@ -208,6 +209,16 @@ impl Core {
                 self.replica.step(*input);
             }
         }
+    }
+
+    /// Charges the apply thread's time to the users who sent the writes. The log can't tell,
+    /// because a direct client's write doesn't name its user there.
+    fn charge_writes(&self, costs: &[WriteCost], step_ns: u64) {
+        let times = costs.iter().filter_map(|cost| {
+            let user = self.replica.user_of_write(cost.session, cost.seq)?;
+            Some((user, cost.database, Duration::from_nanos(cost.steps * step_ns)))
+        });
+        self.handle.metrics().execution.charge(Executor::Apply, times);
     }
 
     fn is_other(&self, shard: Option<ShardId>) -> bool {

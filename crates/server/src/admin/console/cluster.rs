@@ -37,7 +37,7 @@ pub(super) fn session(service: &Service, user: &User, has_logged_in: bool) -> Js
 /// Returns the data for the overview page. Times are milliseconds since this server started, and
 /// `points` includes only the frames after `after_ms`.
 pub(super) async fn overview(service: &Service, user: &User, after_ms: Option<u64>) -> Json {
-    let diagnosis = service.diagnostics.diagnose(user).await;
+    let diagnosis = service.diagnose(user).await;
     let frames = service.diagnostics.history.frames();
     let ms = |time: Instant| (time - service.started).as_millis() as u64;
     let new = frames.iter().filter(|frame| after_ms.is_none_or(|after_ms| ms(frame.at) > after_ms));

@@ -163,10 +163,10 @@ fn forget_archive(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Resu
     Ok(change(Change::ForgetArchive, state))
 }
 
-fn doctor(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
+fn doctor(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+    let service = state.service.clone();
     let user = state.user.clone().ok_or(Reject::NoAuth)?;
-    let diagnostics = service.diagnostics.clone();
-    Ok(later(async move { to_reply(&diagnostics.diagnose(&user).await) }))
+    Ok(later(async move { to_reply(&service.diagnose(&user).await) }))
 }
 
 fn slow(_: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {

@@ -19,7 +19,7 @@ use pontoon_replica::Request;
 use pontoon_resp::{Protocol, Sink, cluster::Slot, encode};
 use tokio::sync::watch;
 
-use super::output::Output;
+use super::{meter::Meter, output::Output};
 use crate::{
     client::{
         command::{admin, is_subscriber},
@@ -39,6 +39,7 @@ pub(super) struct ServerHost<'a> {
     pub(super) core: ClientHandle,
     pub(super) state: ConnectionState,
     pub(super) output: Output,
+    pub(super) meter: Meter,
     /// A large write that waits for its permit. Meanwhile, no further request is parsed.
     pub(super) large_write: Option<(u32, Request, PermitFuture)>,
     /// Set after a write to a throttled database. Meanwhile, no further request is parsed.
@@ -182,21 +183,16 @@ impl Host for ServerHost<'_> {
 
     fn on_end(&mut self, timer: &RequestTimer, time: Option<Duration>, outcome: Outcome) {
         self.core.reactor.counters.on_answered(timer.command, time, outcome);
-        if let Some(time) = time
-            && outcome != Outcome::Rejected
+        let Some(time) = time else { return };
+        self.meter.on_end(timer, time);
+        if outcome != Outcome::Rejected
             && !timer.words.is_empty()
             && self.service.slow_log.admits(time)
             && *timer.command != admin::STATUS
         {
             let name = self.state.client.labels().name.clone();
             let trace = &self.service.core.metrics().trace;
-            self.service.slow_log.add(
-                (timer.command, &timer.words),
-                time,
-                trace,
-                self.state.client.address,
-                name,
-            );
+            self.service.slow_log.add(timer, time, trace, self.state.client.address, name);
         }
     }
 

@@ -153,7 +153,11 @@ impl Connection<'_> {
         {
             command::count_slots(spec, command, limits, service);
         }
-        let timer = RequestTimer::new(spec, slow_log::first_words(words));
+        let mut timer = RequestTimer::new(spec, slow_log::first_words(words));
+        timer.database = host.state.database;
+        if let Some(user) = &host.state.user {
+            host.meter.on_request(&mut timer, user, &host.core.reactor.counters.ledger);
+        }
         let timer = if is_copied { timer.detached() } else { timer };
         match action {
             Ok(action) => self.machine.on_request(action, timer, &mut self.host),
@@ -198,7 +202,7 @@ impl Connection<'_> {
             return true;
         }
         if let Ok(user) = self.host.state.principal() {
-            self.host.core.user = user;
+            self.host.core.set_user(user);
         }
         match self.host.state.client.unless_killed(|| self.host.core.submit()) {
             Some(Ok(())) => return true,

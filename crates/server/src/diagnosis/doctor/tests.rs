@@ -9,6 +9,7 @@ use crate::diagnosis::{
         Leadership, LimitSample,
         tests::{frames, sample},
     },
+    load::{LoadSample, UserSample},
 };
 
 fn case<'a>(health: &'a Health, members: &'a [Member], frames: &'a [Arc<Frame>]) -> Case<'a> {
@@ -21,6 +22,7 @@ fn case<'a>(health: &'a Health, members: &'a [Member], frames: &'a [Arc<Frame>])
         frames,
         databases: &[],
         indexes: &[],
+        only_user: None,
         vector_cache_bytes: 100,
         backup_age_s: None,
         archive: None,
@@ -499,4 +501,57 @@ fn the_vectors_of_all_indexes_must_fit_into_the_cache() {
         named(Case { indexes: &indexes, ..case(&health, &members, &[]) }.examine())
     };
     assert_eq!([with([50, 50]), with([50, 51])], [vec![], vec![(Cause::SmallVectorCache, Some(1))]]);
+}
+
+/// A server's load, from each user's name, percentage of the apply thread, and delayed requests.
+fn load(users: &[(&str, u64, u64)]) -> LoadSample {
+    let user = |&(name, percent, delayed): &(&str, u64, u64)| UserSample {
+        name: name.to_owned(),
+        database: 2,
+        apply_us: percent * 10_000,
+        delayed,
+    };
+    LoadSample { users: users.iter().map(user).collect(), delayed: users.iter().map(|user| user.2).sum() }
+}
+
+#[test]
+fn a_heavy_user_is_a_problem_only_while_others_are_waiting() {
+    let found =
+        |users: &[(&str, u64, u64)]| causes(&frames(20, |_, frame| sample(frame, 2).load = load(users)));
+    assert_eq!(found(&[("etl", 90, 20), ("shop", 1, 20)]), [(Cause::HeavyUser, None)]);
+    assert_eq!(found(&[("default", 99, 1_000)]), []);
+    assert_eq!(found(&[("etl", 90, 20), ("shop", 1, 0)]), []);
+    assert_eq!(found(&[("etl", 45, 20), ("shop", 45, 20)]), []);
+    let one_script = frames(20, |number, frame| {
+        sample(frame, 2).load = load(&[("etl", if number == 15 { 300 } else { 0 }, 0), ("shop", 1, 20)]);
+    });
+    assert_eq!(causes(&one_script), []);
+}
+
+#[test]
+fn a_heavy_user_is_summed_over_all_servers_and_named_only_with_permission() {
+    let frames = frames(60, |number, frame| {
+        if number < 20 {
+            sample(frame, 1).load = load(&[("etl", 40, 20)]);
+            sample(frame, 2).load = load(&[("etl", 40, 20)]);
+            sample(frame, 3).load = load(&[("shop", 1, 20)]);
+        }
+    });
+    let health = health(&voters(3), |_| {});
+    let examine = |only_user, frames| Case { only_user, ..case(&health, &[], frames) }.examine().remove(0);
+    let named = "user etl is taking 80% of the apply thread's time, mostly in database 2";
+    assert!(examine(None, &frames[..20]).sentence.contains(named));
+    assert!(examine(Some("etl"), &frames[..20]).sentence.contains(named));
+    assert!(!examine(Some("shop"), &frames[..20]).sentence.contains("etl"));
+    assert!(examine(None, &frames).is_past);
+}
+
+#[test]
+fn a_stall_names_the_user_and_database_that_take_the_time() {
+    let frames = frames(10, |_, frame| {
+        sample(frame, 2).apply_wait_us = 900_000;
+        sample(frame, 1).load = load(&[("default", 95, 2)]);
+    });
+    let [stall] = &advice(&frames)[..] else { panic!("{:?}", advice(&frames)) };
+    assert!(stall.contains("user default is taking 95%") && stall.contains("database 2"), "{stall}");
 }

@@ -67,6 +67,8 @@ pub(crate) struct Executed {
     cross_slot: Vec<(&'static str, Database)>,
     lookups: Lookups,
     refusals: Vec<Limit>,
+    /// The time spent for each connection, including reads that were given up.
+    times: Vec<(u32, (Database, Duration))>,
 }
 
 impl Executed {
@@ -80,6 +82,7 @@ impl Executed {
             core.metrics().limit_refusals.add(limit);
         }
         *core.metrics().lookups.lock() += self.lookups;
+        core.charge_reads(&self.times);
         if !self.answers.is_empty() {
             core.blocking_submit(Event::ReadsDone(
                 self.answers,
@@ -148,6 +151,7 @@ pub(crate) fn execute(
     let mut lookups = Lookups::default();
     let mut refusals = Vec::new();
     let mut connections: HashMap<u32, Usage> = HashMap::new();
+    let mut times: Vec<(u32, (Database, Duration))> = Vec::new();
     let mut elapsed = Duration::ZERO;
     let mut reads = reads.into_iter();
     while let Some((ticket, command)) = reads.next() {
@@ -164,6 +168,7 @@ pub(crate) fn execute(
             left.push((ticket, command));
             continue;
         }
+        let time_before = usage.time;
         if read_ahead(&Bounded::new(view, 0, bounds), &command, reads.as_slice()) {
             // That time counts only for this connection, so that it alone loses its turn.
             let time = started.elapsed() - elapsed;
@@ -176,6 +181,11 @@ pub(crate) fn execute(
         view.on_progress()?;
         let before = std::mem::replace(&mut elapsed, started.elapsed());
         usage.time += elapsed - before;
+        let (connection, time) = (connection_of(ticket), usage.time - time_before);
+        match (times.last_mut(), command.first_database()) {
+            (Some((id, (known, sum))), database) if (*id, *known) == (connection, database) => *sum += time,
+            (_, database) => times.push((connection, (database, time))),
+        }
         usage.records = bounded.records.get();
         bounded.corruption.take().into_iter().for_each(|found| found.add_to(&mut corruption));
         if replies.is_reduced && bounded.refusal.get().is_some() && result.is_ok() {
@@ -205,7 +215,18 @@ pub(crate) fn execute(
             Err(error) => return Err(error),
         }
     }
-    Ok(Executed { answers, reply_bytes, left, rest, undecided, corruption, cross_slot, lookups, refusals })
+    Ok(Executed {
+        answers,
+        reply_bytes,
+        left,
+        rest,
+        undecided,
+        corruption,
+        cross_slot,
+        lookups,
+        refusals,
+        times,
+    })
 }
 
 /// The amount of work that one connection's reads have used in a job.

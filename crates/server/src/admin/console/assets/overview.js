@@ -2,7 +2,7 @@
 
 import { charts, eventShape } from "./chart.js";
 import { shardNotice, splitNotice } from "./shards.js";
-import { bytes, clock, count, empty, h, importNotice, micros, notice, problemList, section, sign, span, table } from "./view.js";
+import { bytes, clock, count, empty, h, importNotice, micros, notice, problemList, rate, section, sign, span, table } from "./view.js";
 
 const STATES = { healthy: "good", diverged: "bad", unhealthy: "bad" };
 /** The left end of the lag's scale is 10^4 ms. */
@@ -29,11 +29,7 @@ const health = ({ verdict, reason }) =>
 function figures({ points, members }) {
   const latest = points.slice(-TILE_POINTS);
   const period = `last ${TILE_POINTS} s`;
-  const rate = field => {
-    const mean = latest.reduce((sum, point) => sum + point[field], 0) / (latest.length || 1);
-    // A single request has a latency, so its rate must not be rounded to 0.
-    return mean > 0 && mean < 1 ? mean.toFixed(1) : count(mean);
-  };
+  const mean = field => rate(latest.reduce((sum, point) => sum + point[field], 0) / (latest.length || 1));
   const p99 = field => Math.max(0, ...latest.map(point => point[field][1]));
   const time = field => (p99(field) ? micros(p99(field)) : "–");
   const disk = Math.max(-1, ...members.map(member => diskPercent(member.sample) ?? -1));
@@ -42,8 +38,8 @@ function figures({ points, members }) {
     return h("div", h("dt", label), h("dd", number, unit && h("small", ` ${unit}`)));
   };
   return h("dl.figures", [
-    [`reads per second, ${period}`, rate("reads")],
-    [`writes per second, ${period}`, rate("writes")],
+    [`reads per second, ${period}`, mean("reads")],
+    [`writes per second, ${period}`, mean("writes")],
     [`read p99, ${period}`, time("read_us")],
     [`write p99, ${period}`, time("write_us")],
     ["fullest disk, now", disk >= 0 ? `${disk} %` : "–"],

@@ -1,7 +1,7 @@
 // The second page: which requests are slow, and why?
 
 import { shardNotice } from "./shards.js";
-import { bar, command, count, empty, h, legend, micros, notice, ownAddress, problemList, section, span, table } from "./view.js";
+import { bar, command, count, empty, h, legend, micros, notice, ownAddress, percent, problemList, rate, section, span, table } from "./view.js";
 
 /** The stages of a request in their order, with their labels. */
 const STAGES = {
@@ -17,7 +17,7 @@ export function slowPage({ session, overview, slow, errors }) {
     h("div", h("h1", "Problems and slow requests"), shardNotice({ overview }, "problems and requests")),
     overview && doctor(overview),
     overview && typicalWrite(overview.points),
-    slow ? [slowest(slow), newest(slow, ownAddress({ session, overview })), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),
+    slow ? [load(slow), slowest(slow), newest(slow, ownAddress({ session, overview })), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),
   ];
 }
 
@@ -34,6 +34,26 @@ function typicalWrite(points) {
     : empty("There were no writes in the last minute."));
 }
 
+/** Latency can't tell who causes load, because the victims wait just as long. So this ranks by execution time. */
+function load({ load: { users, databases }, load_seconds, hides_users }) {
+  const time = ({ apply_us, read_us }) => apply_us + read_us;
+  const seconds = Math.max(load_seconds, 1);
+  const share = us => (us ? percent(us / seconds / 1e6).replace("less than ", "< ") : "–");
+  const whole = Object.values(databases).reduce((sum, usage) => sum + time(usage), 0);
+  const row = ([name, usage]) => [
+    name, rate(usage.requests / seconds), share(usage.apply_us), share(usage.read_us),
+    bar([["apply", usage.apply_us], ["execution", usage.read_us]], whole),
+  ];
+  const ranking = (title, usages) => h("div.scrolls", { tabindex: 0, role: "group", "aria-label": `Load by ${title.toLowerCase()}` },
+    table([[title, "data.rest"], ["Requests/s", "number"], ["Apply", "number"], ["Read", "number"], ["Share", "share.wide"]],
+      Object.entries(usages).sort(([, one], [, two]) => time(two) - time(one) || two.requests - one.requests).map(row)));
+  if (Object.keys(databases).length === 0) return section("Load", null, empty("There were no requests in the last minute."));
+  return section("Load", `in the last ${span(seconds)}`,
+    h("div.halves", ranking("User", users), ranking("Database", databases)),
+    h("p.cause", "Apply and Read are execution time, in percent of one thread. All writes share a single apply thread."),
+    hides_users && empty("To see other users, you need permission to run ACL USERS."));
+}
+
 const slowest = ({ slowest }) =>
   slowest.length > 0 && requestSection("Slowest requests", "in the last 15 minutes", slowest.slice(0, SLOWEST_MAX));
 
@@ -44,12 +64,15 @@ const newest = ({ requests, silent }, address) =>
     requests.length === 0 && [empty("No slow requests. To lower this server's threshold to 2 ms, run:"),
       command(`pontoon cli --direct ${address ? `--servers ${address} ` : ""}CONFIG SET slowlog-log-slower-than 2000`)]);
 
+/** Servers of earlier versions report neither the user nor the database. */
+const origin = ({ user, database }) => [user !== null && [" · user ", h("code", user)], database !== null && ` · database ${database}`];
+
 function requestSection(title, subtitle, requests, ...notes) {
   const stages = Object.keys(STAGES).filter(stage => requests.some(request => request.stages_us[stage]));
   const row = request => [
     micros(request.time_us),
     [h("code.request", h("b", request.command), ` ${request.arguments?.join(" ") ?? ""}`),
-      h("span.cause", `${micros(request.cause_us)} ${request.cause}`)],
+      h("span.cause", `${micros(request.cause_us)} ${request.cause}`, origin(request))],
     bar(stages.map(stage => [stage, request.stages_us[stage] ?? 0])),
     `${request.server}`,
     `${span(request.age_ms / 1000)} ago`,

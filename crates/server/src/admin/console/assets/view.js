@@ -76,6 +76,8 @@ export async function load(part, requests) {
 
 export const count = number => Math.round(number).toLocaleString("en-US");
 export const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;
+/** A single request must not be rounded to a rate of 0. */
+export const rate = perSecond => (perSecond > 0 && perSecond < 1 ? Math.max(perSecond, 0.1).toFixed(1) : count(perSecond));
 const rounded = number => (number < 9.95 ? number.toFixed(1) : count(number));
 
 /** Rounds down, so that 100% means all. */
