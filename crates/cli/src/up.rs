@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   plan         addresses, files and command lines of the servers
+//!   login        the password with which this process uses its servers
 //!   temporary    the directory, ports and sizes of a cluster for tests
 //!   directory    the cluster's size, name and secret, persisted across runs
 //!   supervisor   the servers' processes: starts, restarts and stops them
@@ -12,6 +13,7 @@
 //! ```
 
 mod directory;
+mod login;
 mod plan;
 mod poller;
 mod proxy;

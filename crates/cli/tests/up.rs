@@ -216,6 +216,40 @@ fn a_cluster_survives_a_kill_and_a_restart() {
 }
 
 #[test]
+fn the_proxy_and_a_restart_survive_a_password_that_up_does_not_know() {
+    let dir = data_directory();
+    let (dir, port) = (dir.path().join("cluster"), first_port());
+    let log_in = |password| {
+        let mut client = Connection::open(port - 1).unwrap();
+        (client.try_call(&["AUTH", password]) == Some(Reply::Ok)).then_some(client)
+    };
+    let await_write = || {
+        let write = |mut client: Connection| client.try_call(&["SET", "k", "v"]);
+        wait_until("a write through the proxy", || log_in("sesame").and_then(write) == Some(Reply::Ok));
+    };
+    let mut up = Up::start(&dir, port);
+    assert_eq!(Connection::open(port - 1).unwrap().ask("ACL SETUSER default >sesame"), Reply::Ok);
+    // One of these is the proxy's server.
+    for server in 1..=3 {
+        kill(Pid::from_raw(up.pids[server - 1]), Signal::SIGKILL).unwrap();
+        up.expect(&format!("server {server} died (killed by SIGKILL)"));
+        up.expect(&format!("server {server} is back"));
+        await_write();
+    }
+    up.process.signal(Signal::SIGTERM);
+    assert_eq!(up.process.wait().code(), Some(0));
+
+    let mut up = Up::start(&dir, port);
+    await_write();
+    assert!(log_in("wrong").is_none() && log_in("").is_none());
+    assert!(Connection::open(port - 1).unwrap().error_of("GET k").starts_with("NOAUTH"));
+    assert_eq!(log_in("sesame").unwrap().ask("ACL SETUSER default nopass"), Reply::Ok);
+    kill(Pid::from_raw(up.pids[0]), Signal::SIGKILL).unwrap();
+    up.expect("server 1 died (killed by SIGKILL)");
+    up.expect("server 1 is back");
+}
+
+#[test]
 #[should_panic(expected = "unexpectedly, server 2 died (killed by SIGABRT)")]
 fn a_crash_fails_the_test_although_up_restarts_the_server() {
     let dir = data_directory();

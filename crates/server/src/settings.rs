@@ -117,6 +117,9 @@ pub struct Settings {
     pub password: Option<Reloaded<String>>,
     /// Whether `password` replaces the one that the cluster has stored.
     pub resets_default_user: bool,
+    /// Lets `pontoon up` log in as `default`, whichever password the cluster has stored for that
+    /// user. Only the process that has started this server knows the password.
+    pub parent_password: Option<pontoon_kv::acl::PasswordHash>,
     /// Whether clients on other machines may connect even if they need no password.
     pub insecure: bool,
     /// Maximum number of client connections. Further clients get an error and are disconnected.
@@ -200,6 +203,7 @@ impl Settings {
             tls: None,
             password: None,
             resets_default_user: false,
+            parent_password: None,
             insecure: false,
             connections_max: 10_000,
             network_threads: default_network_threads(),

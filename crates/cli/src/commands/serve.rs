@@ -1,10 +1,11 @@
 //! `pontoon serve`: runs one server until it's told to stop or fails.
 
-use std::{io, time::Duration};
+use std::{env, io, time::Duration};
 
 use crossbeam_channel::{Receiver, bounded, select, tick};
 use nix::sys::signal::Signal;
 use pontoon_cli_support::terminal::failure::{FAILED, Failure, TEMPORARY};
+use pontoon_kv::acl::hash_password;
 use pontoon_server::{Server, Settings};
 use tracing::info;
 
@@ -27,6 +28,9 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(60);
 /// How often the main thread releases memory. It allocated the log entries that were read at
 /// startup, and other threads free them later.
 const COLLECT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The variable in which `pontoon up` passes [`Settings::parent_password`] to its servers.
+pub const PARENT_PASSWORD_VARIABLE: &str = "PONTOON_PARENT_PASSWORD";
 
 enum End {
     /// A requested stop, with its reason.
@@ -53,6 +57,9 @@ fn serve(mut settings: Settings, signals: &Receiver<Signal>, stop_on_stdin_eof: 
     address_space::check_limit(settings.store_bytes).map_err(|error| Failure::with_code(FAILED, error))?;
     let parent = stop_on_stdin_eof.then(stdin_end).transpose()?;
     settings.connections_max = connections_max(&settings);
+    let password =
+        env::var(PARENT_PASSWORD_VARIABLE).ok().filter(|text| parent.is_some() && !text.is_empty());
+    settings.parent_password = password.map(|password| hash_password(password.as_bytes()));
     let drain_time = settings.drain_time;
 
     let is_orphaned = |parent: &Receiver<()>| parent.try_recv().is_err_and(|error| error.is_disconnected());

@@ -111,6 +111,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         admin_login_without_tls: raw.admin_login_without_tls,
         password,
         resets_default_user: raw.reset_default_user,
+        parent_password: None,
         insecure: raw.insecure,
         client_memory_bytes_max: defaults.client_memory_bytes_max,
         connections_max: number(

@@ -6,6 +6,7 @@ use std::{
     io,
     net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
@@ -14,7 +15,7 @@ use pontoon_cli_support::args::SERVERS_DEFAULT;
 use pontoon_resp::cluster::ShardId;
 use pontoon_server::Settings;
 
-use super::directory::StartMode;
+use super::{directory::StartMode, login::OwnLogin};
 use crate::args::{self, Cli, UpArgs};
 
 /// The layout of a cluster. Server `n` has the ports `port + n - 1` and `peer_port + n - 1`, and
@@ -30,7 +31,9 @@ pub struct Plan {
     /// `None`: the servers have no admin ports.
     admin_port: Option<u16>,
     pub dir: PathBuf,
+    /// The first password of the user `default`.
     pub password: Option<String>,
+    pub login: Arc<OwnLogin>,
     /// The servers' `--request-timeout`, if the user has set it.
     pub request_timeout: Option<Duration>,
     serve_options: Vec<OsString>,
@@ -49,6 +52,7 @@ impl Plan {
             admin_port: None,
             dir: args.dir.clone(),
             password: args.password.password().map(|password| password.get()),
+            login: Arc::new(OwnLogin::new(args.password.password().is_some())),
             request_timeout: None,
             serve_options: args.serve_options.clone(),
         };
@@ -58,7 +62,7 @@ impl Plan {
                 plan.port, plan.peer_port
             ));
         }
-        // `up` needs the password, too, to ask the servers for their state.
+        // `up` must know from the start that its proxy needs a password.
         if plan.serve_options.iter().any(|option| option.to_string_lossy().starts_with("--password")) {
             let error = "after `--`: --password-file is an option of `up` itself: pontoon up --password-file FILE -- ...";
             return Err(error.to_string());

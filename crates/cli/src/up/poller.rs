@@ -7,16 +7,19 @@ use std::{
 
 use crossbeam_channel::{Receiver, bounded};
 use pontoon_admin::ServerStatus;
+use pontoon_clerk::CredentialSource;
 use pontoon_cli_support::{
     login::Login,
     remote::{
         access::Access,
+        connection::ConnectionError,
         info::{Probe, STATUS},
     },
     terminal::failure::Failure,
 };
+use pontoon_resp::ErrorCode;
 
-use super::plan::Plan;
+use super::{login::OwnLogin, plan::Plan};
 use crate::process::threads;
 
 /// Interval at which each server is asked.
@@ -31,13 +34,20 @@ pub type Observation = (u64, Option<ServerStatus>);
 pub fn start(plan: &Plan) -> Result<Receiver<Observation>, Failure> {
     let (sender, observations) = bounded(64);
     for node in plan.ids() {
-        let login = plan.password.clone().map(|password| Login { user: None, password: password.into() });
-        let mut probe = Probe::new(plan.address(node), Access { login, ..Access::default() });
+        let address = plan.address(node);
+        let own = plan.login.clone();
+        let mut probe = new_probe(&address, &own);
         let sender = sender.clone();
         let observe = move || {
             loop {
                 let asked = Instant::now();
-                if sender.send((node, probe.ask(STATUS, TIMEOUT).ok())).is_err() {
+                let status = probe.ask(STATUS, TIMEOUT);
+                if matches!(&status, Err(ConnectionError::Refused(error)) if ErrorCode::NoAuth.begins(error))
+                {
+                    own.require();
+                    probe = new_probe(&address, &own);
+                }
+                if sender.send((node, status.ok())).is_err() {
                     return;
                 }
                 thread::sleep(INTERVAL.saturating_sub(asked.elapsed()));
@@ -46,4 +56,9 @@ pub fn start(plan: &Plan) -> Result<Receiver<Observation>, Failure> {
         threads::spawn(&format!("pontoon-poller-{node}"), observe)?;
     }
     Ok(observations)
+}
+
+fn new_probe(address: &str, own: &OwnLogin) -> Probe {
+    let login = own.password().map(|password| Login { user: None, password: password.into() });
+    Probe::new(address.to_owned(), Access { login, ..Access::default() })
 }

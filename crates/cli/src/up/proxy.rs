@@ -18,7 +18,7 @@ pub fn start(plan: &Plan, port: Option<u16>) -> Result<SocketAddr, Failure> {
     let listener = port.map_or_else(|| listen(plan.port(1) - 1).or_else(|_| listen(0)), listen)?;
     let address = listener.address().expect("a port has an address");
     let clerk = ClerkOptions {
-        password: plan.password.clone(),
+        credentials: Some(plan.login.clone()),
         ..ClerkOptions::new(plan.ids().map(|node| plan.address(node)))
     };
     let request_timeout =

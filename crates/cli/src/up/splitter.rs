@@ -8,6 +8,7 @@ use std::{
 };
 
 use pontoon_admin::ServerStatus;
+use pontoon_clerk::CredentialSource;
 use pontoon_cli_support::terminal::{failure::Failure, output};
 use pontoon_resp::cluster::{Pins, SlotRange};
 
@@ -128,7 +129,7 @@ impl Step {
         let servers: Vec<String> = plan.ids().map(|node| plan.address(node)).collect();
         // The user's variables may describe another cluster.
         command.env_clear().args(["--servers", &servers.join(",")]);
-        command.envs(plan.password.iter().map(|password| ("PONTOON_PASSWORD", password)));
+        command.envs(plan.login.password().map(|password| ("PONTOON_PASSWORD", password)));
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()
     }
 

@@ -10,6 +10,7 @@ use std::{
     os::unix::process::{CommandExt, ExitStatusExt},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
+    sync::Arc,
     thread,
     time::{Duration, Instant},
 };
@@ -20,7 +21,7 @@ use nix::{
 };
 use pontoon_cli_support::terminal::failure::FAILED;
 
-use super::{directory::Directory, plan::Plan};
+use super::{directory::Directory, login::OwnLogin, plan::Plan};
 
 /// The pause before the first restart. The pause doubles after each start in which the server
 /// didn't reply.
@@ -99,6 +100,7 @@ pub struct Supervisor {
 struct Member {
     args: Vec<std::ffi::OsString>,
     password: Option<String>,
+    login: Arc<OwnLogin>,
     log: PathBuf,
     state: State,
     /// Whether the server has replied since its last start.
@@ -134,6 +136,7 @@ impl Supervisor {
             let member = Member {
                 args: serve_args(node, plan, directory).map_err(|error| SpawnError { node, error })?,
                 password: plan.password.clone(),
+                login: plan.login.clone(),
                 log: plan.log(node),
                 state: State::Early,
                 replied: false,
@@ -270,6 +273,7 @@ impl Member {
         if let Some(password) = &self.password {
             command.env("PONTOON_PASSWORD", password);
         }
+        command.envs([self.login.variable()]);
         self.state = State::Running(command.spawn()?);
         self.replied = false;
         Ok(())

@@ -11,7 +11,7 @@ use pontoon_admin::{Diagnosis, Proxy, SlowReport};
 use pontoon_connection::protocol::{Role, Status};
 use pontoon_kv::{
     ClusterId, ClusterMode, FeatureLevel, Keyspace, Limits, Slot,
-    acl::{User, Users},
+    acl::{DEFAULT_USER, User, Users, hash_password},
 };
 use pontoon_net::{LogThrottle, tls::Acceptor, unauthenticated::UnauthenticatedList};
 use pontoon_replica::{Answer, NotExecuted, Request, Topology};
@@ -207,6 +207,12 @@ impl Service {
             }
             _ => users,
         }
+    }
+
+    /// Whether this is the login of the process that has started this server.
+    pub(crate) fn is_parent(&self, name: &[u8], password: &[u8]) -> bool {
+        name == DEFAULT_USER
+            && self.settings.parent_password.is_some_and(|own| own == hash_password(password))
     }
 
     /// The proxies that have sent this server a heartbeat in the last 10 s, sorted by name.

@@ -197,11 +197,15 @@ impl ConnectionState {
     pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8], service: &Service) -> bool {
         let users = service.users();
         let hash = hash_password(password);
-        let Some(user) = users.get(name).filter(|user| user.accepts(&hash)) else { return false };
+        let is_parent = service.is_parent(name, password);
+        let Some(user) = users.get(name).filter(|user| is_parent || user.accepts(&hash)) else {
+            return false;
+        };
         if let Some(proxy) = &mut self.proxy {
             proxy.login = Some([b"AUTH", name, password].map(Bytes::copy_from_slice).into());
         }
-        self.unconfirmed = Some(Login::new(Some(hash)));
+        // No change of the users can revoke the parent's password.
+        self.unconfirmed = (!is_parent).then(|| Login::new(Some(hash)));
         self.client.labels().user = user.name().clone();
         self.user = Some(user.clone());
         true

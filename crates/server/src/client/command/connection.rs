@@ -158,7 +158,9 @@ fn confirm_login(reply: Reply) -> Action {
 
 fn try_auth(arguments: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     let (name, password): (&[u8], &[u8]) = match arguments {
-        [_, _] if service.users().default_user().is_open() => {
+        [_, password]
+            if service.users().default_user().is_open() && !service.is_parent(DEFAULT_USER, password) =>
+        {
             return Err(Reject::Other(
                 "ERR AUTH <password> called without any password configured for the default user. \
                  Are you sure your configuration is correct?"
