@@ -126,7 +126,7 @@ pub(crate) struct LimitSample {
 pub(crate) struct Leadership {
     pub(crate) term: u64,
     pub(crate) health: Health,
-    /// For each member that isn't silent: the age of the oldest entry that it lacks.
+    /// For each member whose progress is known: the age of the oldest entry that it lacks.
     pub(crate) lag_ms: BTreeMap<u64, u64>,
     /// For each follower that is getting a snapshot: the bytes so far.
     pub(crate) snapshot_bytes: BTreeMap<u64, u64>,

@@ -225,9 +225,11 @@ fn leadership(
             entry.get(Stage::Apply) + entry.get(Stage::Disk),
         ]
     };
+    // A new leader counts 0 entries for a member until that member has answered.
+    let is_known = |member: &&MemberHealth| member.fault != Some(Fault::Silent) && member.stored_index > 0;
     Some(Leadership {
         term: replica.term.0,
-        lag_ms: health.members.iter().filter(|member| member.fault != Some(Fault::Silent)).map(lag).collect(),
+        lag_ms: health.members.iter().filter(is_known).map(lag).collect(),
         health,
         snapshot_bytes: core.metrics().transfers.sent_bytes(),
         clock_ahead_ms: replica.clock_ahead_ms,

@@ -46,15 +46,16 @@ fn in_minority(case: &Case, missed: &[u64]) -> Vec<Problem> {
     let own = case.own;
     let others = name_servers(missed);
     let cut_off = format!(
-        "Server {own} is cut off from {others}, which may still be running: check the network of server {own}."
+        "If no server is down, server {own} is cut off from {others}: check the network of server {own}."
     );
     let no_quorum = format!(
-        "No quorum: requests to server {own} will fail until it reaches a majority. Start any servers that \
-         are down. Recover from a surviving server only if the majority is permanently lost."
+        "No quorum: start the servers that are down. Requests to server {own} are failing, because it can't \
+         reach {others}. See docs/operations/replication.md. Only if the majority is permanently lost, \
+         follow docs/operations/recover.md."
     );
     vec![
+        Problem::new(Cause::NoLeader, no_quorum, case.platform(missed[0]).status_command()),
         Problem::new(Cause::CutOff, cut_off, format!("ping {}", case.host(missed[0]))).of(own),
-        Problem::new(Cause::NoLeader, no_quorum, "pontoon recover --help"),
     ]
 }
 

@@ -287,8 +287,11 @@ fn an_isolated_server_does_not_advise_replacing_the_others() {
         sample(frame, 1).leadership = None;
         frame.members.extend([(2, None), (3, None)]);
     }));
-    assert!(advice[0].starts_with("Server 1 is cut off from servers 2 and 3"), "{advice:?}");
-    assert!(advice.len() == 2 && advice[1].ends_with("$ pontoon recover --help"), "{advice:?}");
+    assert!(advice[0].starts_with("No quorum: start the servers that are down."), "{advice:?}");
+    assert!(
+        advice.len() == 2 && advice[1].contains("server 1 is cut off from servers 2 and 3"),
+        "{advice:?}"
+    );
 }
 
 #[test]
