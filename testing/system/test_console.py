@@ -7,7 +7,7 @@ import urllib.request
 
 import pytest
 
-from cluster import ADMIN, ROOT, SERVERS, TOOLS, print_header, print_row, progress, run, run_client, wait_for
+from cluster import ADMIN, ROOT, SERVERS, TOOLS, Connection, print_header, print_row, progress, run, run_client, wait_for
 
 pytestmark = pytest.mark.tools("browser")
 
@@ -69,6 +69,18 @@ def open_key(key):
     settle()
 
 
+def go_to(fragment):
+    page.goto(f"{page.url.split('#')[0]}#{fragment}")
+
+
+def show_key(key):
+    """Opens a key by its address, and returns its contents."""
+    go_to(f"keys?key={key}")
+    page.get_by_role("heading", name=key, exact=True).wait_for()
+    settle()
+    return page.get_by_label("Contents")
+
+
 def search(prefix):
     press("link", "Keys")
     page.get_by_role("group", name="Overview of the keys").wait_for()
@@ -99,6 +111,8 @@ def logs_in():
     open_console(1)
     log_in(password="wrong")
     see("Wrong username or password")
+    log_in(password="wrong again")
+    see("(Attempt 2)")
     inspect("login")
     log_in()
     see("Healthy:")
@@ -196,7 +210,7 @@ def refuses_key():
     see("No matching keys")
     search("shop:")
     cluster.call(1, "ACL", "SETUSER", "ada", "resetkeys")
-    press("link", "shop:prices")
+    go_to("keys?key=shop:prices")
     see("permission to read this key")
     assert page.get_by_text("element-").count() == 0
 
@@ -217,16 +231,30 @@ def shows_failover():
     log_in()
     page.locator(".role.leader").wait_for()
     page.locator(".role", has_text="follower").first.wait_for()
+    overviews, killed_at = [], time.monotonic()
+    page.on("requestfinished", lambda request: "/api/overview" in request.url and overviews.append((request, time.monotonic())))
     cluster.stop(old)
     see(f"Server {old} is unreachable")
     see(re.compile("Degraded: no answer"))
     page.locator("line.mark").first.wait_for(state="attached")
+    # The new leader mustn't take a server that it hasn't heard from yet for one with an empty log.
+    lags = [(member["lag_ms"] or 0) / 1000 - (at - killed_at) for request, at in [*overviews] for member in request.response().json()["members"]]
+    assert max(lags) < 10, lags
 
     cluster.stop(own)
     see("These metrics are")
     assert page.get_by_role("link", name="server 4").get_attribute("href") == f"http://{cluster.address(4, ADMIN)}/"
     assert page.get_by_role("link", name=f"server {old}").count() == 0
     assert page.locator(".stale .servers tbody tr").count() == 4
+
+    page.context.clear_cookies()
+    open_console(4)
+    log_in()
+    first_problem = page.locator(".problems li").first
+    first_problem.get_by_text("start the servers that are down").wait_for()
+    with page.expect_popup() as popup:
+        first_problem.get_by_role("link").first.press("Enter")
+    assert "There's no leader" in popup.value.locator("pre").text_content()
     # Without a quorum, the survivors might never reach the same log index for the final comparison.
     for server in old, own:
         cluster.start_initial_member(server, *FLAGS)
@@ -259,6 +287,12 @@ def longest():
 
 
 def estimates_from_sample():
+    def lower_limit(route):
+        response = route.fetch()
+        route.fulfill(response=response, body=response.text().replace("SMALL_KEYS_MAX = 250_000", "SMALL_KEYS_MAX = 0"))
+
+    # Otherwise only a much larger database would be sampled.
+    page.route("**/summary.js", lower_limit)
     open_console(1)
     for first in range(0, 60_000, 5_000):
         cluster.call(1, "MSET", *(word for n in range(first, first + 5_000) for word in (f"user:{n}:name", "x")))
@@ -275,6 +309,7 @@ def estimates_from_sample():
     assert 54_000 < int(shown["user:"].removeprefix("≈ ").replace(",", "")) < 66_000 and shown["user:"][0] == "≈", shown
     assert shown["queue:{06S}:hash tag"] == "≥ 1,001", shown
     see("The database has 66,003 keys, so the sample misses about")
+    see(re.compile(r"This ranking may be wrong. The scan hasn't seen [\d.]+ MiB of the database's [\d.]+ MiB"))
     see("longer ones may be missing")
     seen = re.search(r"Sampled ([\d,]+) of 66,003 keys", page.locator(".summary").inner_text())[1]
     assert float(page.get_by_label("Scanned").get_attribute("value")) == int(seen.replace(",", "")) / 66_003
@@ -320,17 +355,17 @@ def qualifies_figures():
     huge, kept, forgotten = page.evaluate("""async () => {
       const { Summary } = await import("./prefixes.js");
       const summary = new Summary();
-      const prefix = (name, keys, bytes = keys, largest_bytes = 1) =>
-        ({ segments: [name], tally: { keys, bytes, tagged_keys: 0, tagged_bytes: 0, largest_bytes } });
+      const prefix = (name, small, huge = 0) => ({ segments: [name], tally: {
+        keys: small + huge, bytes: small + 9000 * huge, tagged_keys: 0, tagged_bytes: 0, class_keys: [small, huge], class_bytes: [small, 9000 * huge] } });
       const add = (covered, prefixes) => summary.add({ prefixes, covered, longest: [], unmeasured: 0 });
       const figures = name => summary.figures(summary.root.children.get(name));
-      add(0.5, [prefix("kept:", 101, 9100, 9000), ...Array.from({ length: 60000 }, (_, n) => prefix(`${n}:`, 1))]);
+      add(0.5, [prefix("kept:", 100, 2), ...Array.from({ length: 60000 }, (_, n) => prefix(`${n}:`, 1))]);
       const huge = figures("kept:");
-      add(1, [prefix("kept:", 99), prefix("0:", 500)]);
+      add(1, [prefix("kept:", 98), prefix("0:", 500)]);
       return [huge, figures("kept:"), figures("0:")];
     }""")
-    assert huge == {"precision": "estimate", "keys": 202, "bytes": 9200}, "one huge key isn't extrapolated"
-    assert kept == {"precision": "exact", "keys": 200, "bytes": 9199}
+    assert huge == {"precision": "estimate", "keys": 202, "bytes": 18200}, "a few huge keys aren't extrapolated"
+    assert kept == {"precision": "exact", "keys": 200, "bytes": 18198}
     assert forgotten == {"precision": "minimum", "keys": 500, "bytes": 500}
 
 
@@ -362,10 +397,7 @@ def formats_json():
     def shown(value):
         key = f"json:{hash(value)}"
         cluster.call(1, "SET", key, value)
-        page.goto(f"{page.url.split('#')[0]}#keys?key={key}")
-        page.get_by_role("heading", name=key).wait_for()
-        settle()
-        return page.locator("pre").text_content()
+        return show_key(key).text_content()
 
     for unchanged in "{broken", "[1,]", "12.50", "[" * 40 + "]" * 40:
         assert shown(unchanged) == unchanged
@@ -385,12 +417,11 @@ def formats_json():
     ]
     inspect("json")
     page.get_by_label("Format JSON").uncheck()
-    assert shown("[1, 2]") == "[1, 2]"
+    for stored in "[1, 2]", r'{"a":"x\"y\\"}':
+        assert shown(stored) == stored
 
     cluster.call(1, "JSON.SET", "document", "$", r'{"a\\b":"x\\y\n","c":["x\\y\n"]}')
-    page.goto(f"{page.url.split('#')[0]}#keys?key=document")
-    see('$["c"]')
-    assert rows_of(page.get_by_label("Contents")) == [[r'$["a\\b"]', r'"x\\y\n"'], ['$["c"]', r'["x\\y\n"]']]
+    assert rows_of(show_key("document")) == [[r'$["a\\b"]', r'"x\\y\n"'], ['$["c"]', r'["x\\y\n"]']]
 
 
 def links_to_manual():
@@ -407,6 +438,172 @@ def links_to_manual():
 def test_keys_page():
     cluster.start(1, "--request-timeout", "1m")
     run_steps(estimates_from_sample, scans_all_keys, qualifies_figures, follows_addresses, formats_json, links_to_manual)
+
+
+def scans_small_database():
+    open_console(1)
+    for first in range(0, 30_000, 5_000):
+        cluster.call(1, "MSET", *(word for n in range(first, first + 5_000) for word in (f"cache:{n}", "x")))
+    # A sample ends before it reaches the slot of this tag.
+    for _ in range(4):
+        cluster.call(1, "RPUSH", "jobs:{a}", *["x" * 4_000] * 250)
+    cluster.call(1, "ZADD", "jobs:delayed", *(word for n in range(1_001) for word in (n, n)))
+    log_in()
+    press("link", "Keys")
+    see("Scanned all keys")
+    assert [*prefixes()][0] == "jobs:"
+    assert longest() == [["jobs:delayed", "zset", "1,001"], ["jobs:{a}", "list", "1,000"]]
+    assert page.get_by_text("may be wrong").count() == 0
+
+
+def retries_requests():
+    def fails_once(path, button):
+        page.route(f"**/api/{path}", lambda route: route.abort(), times=1)
+        press("button", button)
+        see("This server is not responding")
+
+    search("cache:")
+    found = len(rows_of(page.get_by_role("region", name="Keys")))
+    fails_once("keys", "More keys")
+    press("button", "Try again")
+    wait_for("more keys", lambda: len(rows_of(page.get_by_role("region", name="Keys"))) > found)
+
+    go_to("keys?prefix=jobs:&key=jobs:delayed")
+    contents = page.get_by_label("Contents")
+    contents.evaluate("element => element.scrollTop = 1000")
+    fails_once("key", "Next")
+    assert rows_of(contents)[0][0] == "0"
+    press("button", "Try again")
+    see("Page 2")
+    assert rows_of(contents)[0][0] == "100" and contents.evaluate("element => element.scrollTop") == 0
+    cluster.call(1, "FLUSHALL")
+
+
+def shows_values_exactly():
+    cluster.call(1, "SADD", "spaces", "admin", "admin ", " admin", "ad  min", "ad min")
+    cells = show_key("spaces").locator("td")
+    marks = cells.evaluate_all("cells => cells.map(cell => [cell.textContent, Math.round(cell.querySelector('.space')?.getBoundingClientRect().width / 8 || 0)])")
+    assert dict(marks) == {"admin": 0, "admin ": 1, " admin": 1, "ad  min": 2, "ad min": 0}
+    inspect("spaces")
+
+    cluster.call(1, "ZADD", "scores", "1e300", "far")
+    assert rows_of(show_key("scores")) == [["0", "far", "1e+300"]]
+
+    items = [{"id": n, "name": f"element-{n}", "note": "x" * 400} for n in range(250)]
+    cluster.call(1, "JSON.SET", "catalog", "$", json.dumps({"version": 1, "items": items}))
+    show_key("catalog")
+    assert re.findall(r"element-\d+", "".join(read_contents())) == [item["name"] for item in items]
+
+    cluster.call(1, "EVAL", "for n = 1, 21 do redis.call('XADD', 'events', '*', 'n', n) end", 0)
+    cluster.call(1, "XGROUP", "CREATE", "events", "mail", 0)
+    cluster.call(1, "XREADGROUP", "GROUP", "mail", "ada", "STREAMS", "events", ">")
+    show_key("events")
+    see("Showing the oldest 20 pending entries")
+
+
+def reads_key_again():
+    cluster.call(1, "SET", "mood", "gloomy")
+    go_to("keys?prefix=mood")
+    open_key("mood")
+    see("gloomy")
+    cluster.call(1, "SET", "mood", "cheerful")
+    press("link", "mood")
+    see("cheerful")
+
+
+def shows_slow_script():
+    cluster.call(1, "ACL", "SETUSER", MARKUP.replace(" ", "/"), "on", ">secret", "~*", "+@all")
+    cluster.call(1, "CONFIG", "SET", "slowlog-log-slower-than", 1000)
+    client = Connection(cluster.port + 1)
+    client.call("AUTH", MARKUP.replace(" ", "/"), "secret")
+    client.call("SELECT", 2)
+    client.call("EVAL", f"--[[ {'A long comment. ' * 20}]] for _ = 1, 500000 do end", 1, "report:7")
+    press("link", "Slow")
+    row = page.get_by_role("group", name="Slow requests").locator("tr", has_text="report:7")
+    row.get_by_text(f"user {MARKUP.replace(' ', '/')} · database 2").wait_for()
+    assert row.locator(".request").evaluate("element => element.scrollHeight <= element.clientHeight"), "the keys are clipped"
+    page.get_by_role("group", name="Load by user").get_by_text("<img").wait_for()
+    assert page.locator("main img").count() == 0
+    inspect("slow script")
+
+
+def keeps_focused_command():
+    problems = ["second"]
+
+    def plant_problems(route):
+        response = route.fetch()
+        planted = [{"cause": name, "sentence": f"The {name} problem.", "command": name, "is_past": False} for name in problems]
+        route.fulfill(response=response, json={**response.json(), "problems": planted})
+
+    page.route("**/api/overview*", plant_problems)
+    page.get_by_role("button", name="Copy second").focus()
+    for problems[:] in ["first", "second"], ["second", "first", "third"], ["fourth", "second"]:
+        page.wait_for_function("text => [...document.querySelectorAll('.problems code')].map(code => code.textContent).join() === text", arg=",".join(problems))
+        assert page.evaluate("document.activeElement.ariaLabel") == "Copy second"
+    page.unroute_all(behavior="wait")
+
+
+def follows_permissions():
+    cluster.call(1, "ACL", "SETUSER", "ada", "on", ">lovelace", "+@read", "+select", "~*", "db=3")
+    cluster.call(1, "EVAL", "redis.call('SELECT', 3) redis.call('MSET', 'own:1', 1, 'own:2', 2, 'other:1', 1, 'other:2', 2)", 0)
+    press("button", "Log out")
+    log_in("ada", "lovelace")
+    press("link", "Keys")
+    see("Scanned all keys")
+    assert prefixes() == {"own:": "2", "other:": "2"} and page.get_by_text("NOPERM").count() == 0
+    cluster.call(1, "ACL", "SETUSER", "ada", "resetkeys", "~own:*")
+    page.get_by_text("other:").first.wait_for(state="detached")
+    see("Scanned all keys")
+    assert prefixes() == {"own:": "2"}
+
+    cluster.call(1, "ACL", "SETUSER", "ada", "off")
+    see("its user was disabled")
+    cluster.call(1, "ACL", "SETUSER", "ada", "on")
+    log_in("ada", "lovelace")
+    page.set_viewport_size({"width": 360, "height": 900})
+    page.locator("header").get_by_text("ada").wait_for()
+    page.set_viewport_size({"width": 1280, "height": 900})
+
+
+def follows_other_tab():
+    # Tabs share their cookies with this client.
+    page.request.post(f"http://{cluster.address(1, ADMIN)}/api/login", data={"user": "default", "password": PASSWORD})
+    page.locator("header").get_by_text("default on server 1").wait_for()
+
+
+def finishes_logout():
+    page.context.set_offline(True)
+    press("button", "Log out")
+    see("You're still logged in")
+    assert page.locator("table").count() == 0
+    page.context.set_offline(False)
+    page.get_by_role("heading", name="Log in").wait_for()
+    assert page.request.get(f"http://{cluster.address(1, ADMIN)}/api/session").status == 401
+
+
+def test_page_stays_truthful():
+    cluster.start(1, "--request-timeout", "1m")
+    run_steps(
+        scans_small_database, retries_requests, shows_values_exactly, reads_key_again, shows_slow_script,
+        keeps_focused_command, follows_permissions, follows_other_tab, finishes_logout,
+    )
+
+
+def test_shards():
+    cluster.start(1, "--request-timeout", "1m")
+    open_console(1)
+    cluster.call(1, "ACL", "SETUSER", "ada", "on", ">lovelace", "+@read", "~jobs:*")
+    cluster.split([2])
+    log_in("ada", "lovelace")
+    press("link", "Keys")
+    see("These are only the keys of shard 0")
+    see("Scanned all keys of this shard")
+    press("button", "Log out")
+    log_in()
+    press("link", "Cluster")
+    see("Pinned databases")
+    see("key-bytes-max")
+    inspect("shards")
 
 
 def store_application_keys(leader, keys):

@@ -334,6 +334,22 @@ fn json_is_sent_whole_so_that_the_page_can_format_it() {
 }
 
 #[test]
+fn large_parts_of_a_document_are_paged_instead_of_truncated() {
+    let cluster = patient_server(&[]);
+    let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
+    let items: Vec<_> = (0..300).map(|id| json!({ "id": id, "text": "x".repeat(300) })).collect();
+    for (document, path) in
+        [(json!([0, [items], 0]), "$[1][0]"), (json!({ "a": 0, "b": items, "c": 0 }), r#"$["b"]"#)]
+    {
+        assert_eq!(client.call(&["JSON.SET", "document", "$", &document.to_string()]), Reply::Ok);
+        let rows = browser.pages("/api/key", "document", "rows").concat();
+        let expected =
+            items.iter().enumerate().map(|(at, item)| json!([format!("{path}[{at}]"), item.to_string()]));
+        assert_eq!(rows[1..rows.len() - 1], expected.collect::<Vec<_>>());
+    }
+}
+
+#[test]
 fn a_summary_counts_each_key_once_and_ranks_the_queues() {
     let cluster = patient_server(&[]);
     let (mut client, browser) = (cluster.connect(1), Browser::of(&cluster, 1));
@@ -404,7 +420,9 @@ fn a_summary_has_only_the_figures_that_the_user_may_read() {
     let ada = Browser::of(&cluster, 1).log_in("ada", "lovelace");
     let summaries = ada.summaries(json!({}));
     assert_eq!(totals(&summaries, "keys"), json!({ "own:": 1 }));
-    assert!(summaries.iter().all(|summary| summary["total_keys"].is_null()));
+    assert!(
+        summaries.iter().all(|summary| summary["total_keys"].is_null() && summary["total_bytes"].is_null())
+    );
     assert!(summaries.iter().any(|summary| summary["longest"][0][0]["size"] == 2));
     for rules in ["-memory -llen", "+llen -type"] {
         call(&mut root, &format!("ACL SETUSER ada {rules}"));
@@ -553,7 +571,9 @@ fn the_overview_shows_shards_only_after_a_split() {
     assert_eq!(shards(&cluster, 1), Json::Null);
     cluster.split(1, 100, &[2]);
     let found = shards(&cluster, 2);
-    assert_eq!((&found["own"], &found["slots"]), (&json!(100), &json!("100-16383")));
+    assert_eq!(found["own"], 100);
+    let session = Browser::of(&cluster, 2).get("/api/session").json();
+    assert_eq!(session["shard"], json!({ "id": 100, "slots": "100-16383" }));
     assert_eq!(
         found["all"][0],
         json!({ "id": 0, "slots": "0-99", "pinned": [], "servers": [cluster.address(1)] })

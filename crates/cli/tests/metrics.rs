@@ -15,7 +15,7 @@ use rcgen::{CertificateParams, KeyPair, date_time_ymd};
 use crate::support::{Cluster, bulk, eventually, free_port, http_get, proxy::Proxy, text, wait_until};
 
 /// The values of all metrics, by name and labels.
-pub fn scrape(port: u16) -> BTreeMap<String, f64> {
+pub(crate) fn scrape(port: u16) -> BTreeMap<String, f64> {
     let (status, text) = http_get(port, "/metrics");
     assert_eq!(status, 200, "{text}");
     let samples = text.lines().filter(|line| !line.starts_with('#'));

@@ -243,6 +243,11 @@ impl User {
         Ok(())
     }
 
+    /// Whether the user's `db=` rule, if any, includes this database.
+    pub fn may_use_database(&self, database: Database) -> bool {
+        self.databases.contains(database)
+    }
+
     /// Whether `FT._LIST` would show the user an index on these key prefixes.
     pub fn may_see_index(&self, database: Database, prefixes: &[Bytes]) -> bool {
         self.databases.contains(database)

@@ -5,7 +5,7 @@
 //! | request | reply | permission |
 //! | --- | --- | --- |
 //! | `POST /api/login`, `POST /api/logout` | a cookie | |
-//! | `GET /api/session` | the user and the cluster's name | |
+//! | `GET /api/session` | the user, its databases, the cluster's name and the shard | |
 //! | `GET /api/overview?after=MS` | health, problems, members, samples | `pontoon\|doctor` |
 //! | `GET /api/slow` | the reply to `PONTOON SLOW` | `pontoon\|slow` |
 //! | `GET /api/cluster` | settings, users, an import | one for each part |
@@ -13,13 +13,17 @@
 //! | `POST /api/summary` | the prefixes and queues among the next keys | those of the commands |
 //!
 //! Keys are sent in the request body to keep them out of HTTP access logs. An error is
-//! `{"error": sentence}`. `access` handles authentication.
+//! `{"error": sentence}`. `access` handles authentication. Every reply to a logged-in browser has
+//! the [`VIEWER`] header.
 
 mod access;
 mod cluster;
 mod keys;
 
-use std::time::Duration;
+use std::{
+    hash::{DefaultHasher, Hash, Hasher},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
@@ -27,6 +31,7 @@ use hyper::{
     Method, Request, Response, StatusCode,
     body::Incoming,
     header::{CONTENT_TYPE, HOST, HeaderValue, SET_COOKIE},
+    http::request::Parts,
 };
 use pontoon_kv::acl::User;
 use serde::de::DeserializeOwned;
@@ -35,7 +40,7 @@ use tokio::{sync::Mutex, time::timeout};
 
 pub(super) use self::access::Browser;
 use self::access::Sessions;
-use crate::client::{Service, check_permissions};
+use crate::client::{Service, check_permissions, permissions};
 
 /// Maximum length of a request's body. An escaped key takes up to five times its length.
 /// Tested by `cli/tests/console.rs: the_console_sets_strict_headers_and_checks_the_host_name`.
@@ -66,16 +71,21 @@ const TEXT: &str = "text/plain; charset=utf-8";
 /// The pages of the manual that the doctor's problems refer to. They're built in, so that the links
 /// work without internet access and describe this version.
 /// Tested by `cli/tests/console.rs: the_console_serves_every_manual_page_that_the_doctor_cites`.
-const MANUAL: [(&str, &str, &str); 4] = [
+const MANUAL: [(&str, &str, &str); 5] = [
     ("/docs/operations/backlogs.md", TEXT, include_str!("../../../../docs/operations/backlogs.md")),
     ("/docs/operations/divergence.md", TEXT, include_str!("../../../../docs/operations/divergence.md")),
     ("/docs/operations/recover.md", TEXT, include_str!("../../../../docs/operations/recover.md")),
+    ("/docs/operations/replication.md", TEXT, include_str!("../../../../docs/operations/replication.md")),
     (
         "/docs/operations/request-stops-servers.md",
         TEXT,
         include_str!("../../../../docs/operations/request-stops-servers.md"),
     ),
 ];
+
+/// The header with a fingerprint of the user and its permissions. When it changes, the page discards
+/// everything that it has, because that may be another user's data, or no longer permitted.
+const VIEWER: &str = "pontoon-viewer";
 
 const HEADERS: [(&str, &str); 6] = [
     (
@@ -107,6 +117,12 @@ impl Refusal {
     fn forbidden(reason: impl ToString) -> Refusal {
         Refusal(StatusCode::FORBIDDEN, reason.to_string())
     }
+
+    fn into_response(self) -> Response<Full<Bytes>> {
+        let mut response = json_response(&json!({ "error": self.1 }));
+        *response.status_mut() = self.0;
+        response
+    }
 }
 
 /// Whether the path belongs to the console.
@@ -125,12 +141,7 @@ pub(super) async fn respond(
     service: Option<&Service>,
     console: &Console,
 ) -> Response<Full<Bytes>> {
-    let mut response =
-        route(request, browser, service, console).await.unwrap_or_else(|Refusal(status, error)| {
-            let mut response = json_response(&json!({ "error": error }));
-            *response.status_mut() = status;
-            response
-        });
+    let mut response = route(request, browser, service, console).await.unwrap_or_else(Refusal::into_response);
     for (name, value) in HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
@@ -141,8 +152,9 @@ async fn route(
     request: Request<Incoming>,
     browser: Browser,
     service: Option<&Service>,
-    Console { sessions, turn }: &Console,
+    console: &Console,
 ) -> Result<Response<Full<Bytes>>, Refusal> {
+    let sessions = &console.sessions;
     let starting = || Refusal(StatusCode::SERVICE_UNAVAILABLE, "This server is starting.".into());
     let service = service.ok_or_else(starting)?;
     let (head, body) = request.into_parts();
@@ -161,12 +173,35 @@ async fn route(
     // this server never approves.
     let is_json = head.headers.get(CONTENT_TYPE).is_some_and(|media_type| media_type == "application/json");
     let is_post = head.method == Method::POST && is_json;
-    let user = || sessions.user(&head.headers, browser, service);
-    let reply = match path {
+    match path {
         "/api/login" if is_post => {
-            return Ok(with_cookie(sessions.log_in(parse(body).await?, browser, service).await?));
+            Ok(with_cookie(sessions.log_in(parse(body).await?, browser, service).await?))
         }
-        "/api/logout" if is_post => return Ok(with_cookie(sessions.log_out(&head.headers, browser))),
+        "/api/logout" if is_post => Ok(with_cookie(sessions.log_out(&head.headers, browser))),
+        _ => {
+            let viewer = sessions.user(&head.headers, browser, service).map(|user| fingerprint(&user));
+            let reply = answer(&head, body, (is_get, is_post), browser, service, console).await;
+            let mut response = reply.map_or_else(Refusal::into_response, |reply| json_response(&reply));
+            if let Ok(viewer) = viewer {
+                response.headers_mut().insert(VIEWER, viewer);
+            }
+            Ok(response)
+        }
+    }
+}
+
+/// Answers an API request that needs a user.
+async fn answer(
+    head: &Parts,
+    body: Incoming,
+    (is_get, is_post): (bool, bool),
+    browser: Browser,
+    service: &Service,
+    Console { sessions, turn }: &Console,
+) -> Result<Json, Refusal> {
+    let path = head.uri.path();
+    let user = || sessions.user(&head.headers, browser, service);
+    Ok(match path {
         "/api/session" if is_get => {
             cluster::session(service, &*user()?, sessions.has(&head.headers, browser))
         }
@@ -198,8 +233,14 @@ async fn route(
             page
         }
         _ => return Err(Refusal(StatusCode::NOT_FOUND, "Unknown API endpoint.".into())),
-    };
-    Ok(json_response(&reply))
+    })
+}
+
+/// Returns a value that changes with the user's identity and permissions, but not its passwords.
+fn fingerprint(user: &User) -> HeaderValue {
+    let mut hasher = DefaultHasher::new();
+    (user.name(), user.created().0, permissions::rules(user)).hash(&mut hasher);
+    hasher.finish().into()
 }
 
 /// Checks that the user is allowed to run a server command.

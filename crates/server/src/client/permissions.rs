@@ -9,6 +9,15 @@ use pontoon_kv::acl::User;
 use super::check_permissions;
 use crate::net::text::escape;
 
+/// The user's rules for keys, channels, databases and commands, without passwords.
+pub(crate) fn rules(user: &User) -> Vec<Bytes> {
+    user.key_rules()
+        .chain(user.channel_rules())
+        .chain(user.database_rule())
+        .chain(user.command_rules())
+        .collect()
+}
+
 /// The patterns of the keys that the user may read.
 pub(crate) fn readable_patterns(user: &User) -> Vec<Bytes> {
     let readable = |rule: Bytes| {

@@ -345,12 +345,3 @@ impl ConnectionState {
         });
     }
 }
-
-/// The user's rules for keys, channels, databases and commands, without passwords.
-pub(super) fn permissions(user: &User) -> Vec<Bytes> {
-    user.key_rules()
-        .chain(user.channel_rules())
-        .chain(user.database_rule())
-        .chain(user.command_rules())
-        .collect()
-}

@@ -133,6 +133,8 @@ struct Session {
     /// The session ends when its user no longer has this password.
     password: PasswordHash,
     ends: Instant,
+    /// A revoked session is kept, so that its browser can learn why it has ended.
+    is_revoked: bool,
 }
 
 impl Sessions {
@@ -159,7 +161,13 @@ impl Sessions {
             .map_err(|error| Refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))?;
         let token = format!("{:032x}", u128::from_le_bytes(random));
         let ends = Instant::now() + SESSION_TIME;
-        self.add(Session { token: hash_password(token.as_bytes()), user: user.id(), password, ends });
+        self.add(Session {
+            token: hash_password(token.as_bytes()),
+            user: user.id(),
+            password,
+            ends,
+            is_revoked: false,
+        });
         Ok(browser.cookie(&token, SESSION_TIME))
     }
 
@@ -173,10 +181,10 @@ impl Sessions {
     /// Ends the sessions whose user was disabled or whose password was removed. Otherwise a stolen
     /// cookie would work again once the user is re-enabled.
     pub(crate) fn end_revoked(&self, users: &Users) {
-        let is_valid = |session: &Session| {
-            users.get(&session.user.name).is_some_and(|user| user.accepts(&session.password))
-        };
-        self.oldest_first.lock().retain(is_valid);
+        for session in &mut *self.oldest_first.lock() {
+            session.is_revoked |=
+                !users.get(&session.user.name).is_some_and(|user| user.accepts(&session.password));
+        }
     }
 
     /// Whether the request belongs to a session.
@@ -198,7 +206,20 @@ impl Sessions {
         });
         let default =
             Some(users.default_user()).filter(|user| user.is_open() && browser.needs_no_password(settings));
-        logged_in.or(default).cloned().ok_or_else(|| Refusal(StatusCode::UNAUTHORIZED, "Log in.".into()))
+        logged_in.or(default).cloned().ok_or_else(|| self.explain_end(browser.token(headers)))
+    }
+
+    /// Says why a request has no valid session. A browser drops its cookie when that expires.
+    fn explain_end(&self, token: Option<PasswordHash>) -> Refusal {
+        let is_known = self.oldest_first.lock().iter().any(|session| Some(session.token) == token);
+        let reason = match token {
+            None => "You're logged out. A session lasts 12 hours, or until you log out in any tab.",
+            Some(_) if is_known => {
+                "Your session has ended, because its password was removed, or its user was disabled or deleted."
+            }
+            Some(_) => "Your session has ended, because this server has restarted or has too many sessions.",
+        };
+        Refusal(StatusCode::UNAUTHORIZED, reason.into())
     }
 
     fn add(&self, session: Session) {
@@ -218,7 +239,7 @@ impl Sessions {
     fn find(&self, token: Option<PasswordHash>, now: Instant) -> Option<(UserId, PasswordHash)> {
         let sessions = self.oldest_first.lock();
         let session = sessions.iter().find(|session| Some(session.token) == token && now < session.ends)?;
-        Some((session.user.clone(), session.password))
+        (!session.is_revoked).then(|| (session.user.clone(), session.password))
     }
 }
 
@@ -296,6 +317,7 @@ mod tests {
                 user,
                 password: token(0),
                 ends: now + SESSION_TIME,
+                is_revoked: false,
             });
         }
         assert!(sessions.find(Some(token(0)), now).is_some());
@@ -313,6 +335,7 @@ mod tests {
                 user,
                 password: token(0),
                 ends: now + SESSION_TIME,
+                is_revoked: false,
             });
         }
         let is_valid = |number, time| sessions.find(Some(token(number)), time).is_some();

@@ -6,14 +6,14 @@ use std::{
 };
 
 use pontoon_admin::{Diagnosis, Fault, Proxy};
-use pontoon_kv::{Index, Limits, Setting, acl::User};
+use pontoon_kv::{Database, Index, Limits, Setting, acl::User};
 use pontoon_resp::cluster::{ShardId, ShardMap, SlotRange};
 use serde_json::{Value as Json, json};
 use tokio::time::timeout;
 
 use super::{keys, require};
 use crate::{
-    client::Service,
+    client::{Service, permissions},
     diagnosis::{
         history::{self, Event, Frame, Sample},
         status,
@@ -26,7 +26,11 @@ const EVENTS_MAX: usize = 50;
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn session(service: &Service, user: &User, has_logged_in: bool) -> Json {
+    let databases = Database::all().filter(|database| user.may_use_database(*database));
+    let slots = Some(service.core.members().slots).filter(|slots| *slots != SlotRange::ALL);
     json!({
+        "databases": databases.map(Database::number).collect::<Json>(),
+        "shard": slots.map(|slots| json!({ "id": slots.first.number(), "slots": slots.to_string() })),
         "cluster": service.settings.cluster.name,
         "server": service.settings.node.0,
         "user": escape(user.name()),
@@ -95,7 +99,6 @@ fn shards(service: &Service) -> Json {
     };
     json!({
         "own": members.slots.first.number(),
-        "slots": members.slots.to_string(),
         "split": status::split(&service.core),
         "all": map.shards().map(row).collect::<Json>(),
     })
@@ -165,16 +168,11 @@ pub(super) async fn configuration(service: &Service, user: &User) -> Json {
     let listed = Setting::ALL.into_iter().filter(|setting| setting.is_listed(limits.get(*setting)));
     // Unlike `ACL LIST`, this leaves out the hashes of passwords.
     let describe = |user: &Arc<User>| {
-        let rules = user
-            .key_rules()
-            .chain(user.channel_rules())
-            .chain(user.database_rule())
-            .chain(user.command_rules());
         json!({
             "name": escape(user.name()),
             "is_on": user.is_on(),
             "has_password": !user.needs_no_password(),
-            "rules": rules.map(|rule| escape(&rule)).collect::<Vec<_>>(),
+            "rules": permissions::rules(user).iter().map(|rule| escape(rule)).collect::<Vec<_>>(),
         })
     };
     json!({

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use hyper::StatusCode;
 use pontoon_kv::{Command, Database, Slot, ValueType, acl::User, glob::matches, json::Node, registry};
 use pontoon_replica::Answer;
-use pontoon_resp::{Reply, cluster::SlotRange};
+use pontoon_resp::{Reply, cluster::SlotRange, format_double};
 use serde::{Deserialize, de::IgnoredAny};
 use serde_json::{Value as Json, json};
 
@@ -174,9 +174,11 @@ impl<'a> Browser<'a> {
         Ok(Page { rows: rows.take(len).zip(start as i64..).map(numbered).collect(), next })
     }
 
-    /// Reads children of a document's root. A row has a path, and its value as JSON.
+    /// Reads children of a document's root. A row has a path, and its value as JSON. The cursor is
+    /// `CHILD/ROW`, because a large child has several rows.
     async fn document(&self, len: usize) -> Result<Page, Refusal> {
-        let start = self.offset()?;
+        let cursor = self.cursor.as_deref().unwrap_or("0/0").split_once('/').ok_or_else(invalid_cursor)?;
+        let (start, skipped) = (parse_offset(cursor.0)?, parse_offset(cursor.1)?);
         let mut text = self.json_at(&format!("$[{start}:{}]", start + len + 1)).await?;
         let mut first = start;
         // Only an array has slices.
@@ -184,19 +186,19 @@ impl<'a> Browser<'a> {
             text = self.json_at(".").await?;
             first = 0;
         }
-        let row = |path: String, node: Node| {
+        let row = |(path, node): (String, Node)| {
             Reply::Array(vec![Reply::Bytes(path.into()), Reply::Bytes(Bytes::copy_from_slice(node.text()))])
         };
-        let mut children = Node::new(&text).children().zip(first..).skip(start - first);
-        let rows = children.by_ref().take(len).map(|(child, at)| match child.name() {
-            [] => row(format!("$[{at}]"), child),
-            name => row(format!("$[{}]", String::from_utf8_lossy(name)), child),
+        let children = Node::new(&text).children().zip(first..).skip(start - first);
+        let parts = children.flat_map(|(child, at)| {
+            json_parts("$", child, at).enumerate().map(move |(number, part)| ((at, number), part))
         });
-        let mut rows: Vec<_> = rows.collect();
-        if rows.is_empty() && start == 0 {
-            rows.push(row("$".into(), Node::new(&text)));
+        let mut parts = parts.skip(skipped);
+        let mut rows: Vec<_> = parts.by_ref().take(len).map(|(_, part)| row(part)).collect();
+        if rows.is_empty() && (start, skipped) == (0, 0) {
+            rows.push(row(("$".into(), Node::new(&text))));
         }
-        Ok(Page { rows, next: children.next().map(|(_, at)| at.to_string()) })
+        Ok(Page { rows, next: parts.next().map(|((at, number), _)| format!("{at}/{number}")) })
     }
 
     async fn json_at(&self, path: &str) -> Result<Bytes, Refusal> {
@@ -248,8 +250,7 @@ impl<'a> Browser<'a> {
     }
 
     fn offset(&self) -> Result<usize, Refusal> {
-        let offset = self.cursor.as_deref().unwrap_or("0").parse::<u32>();
-        offset.map(|offset| offset as usize).map_err(|_| invalid_cursor())
+        parse_offset(self.cursor.as_deref().unwrap_or("0"))
     }
 
     /// The slots of the database's keys in this shard. Fails if it's pinned to another shard.
@@ -332,6 +333,29 @@ where
         }
     }
     Ok(page)
+}
+
+fn parse_offset(text: &str) -> Result<usize, Refusal> {
+    text.parse::<u32>().map(|offset| offset as usize).map_err(|_| invalid_cursor())
+}
+
+/// Splits the child at position `at` of a JSON value into parts that are short enough to be shown
+/// whole, each with its path.
+fn json_parts<'t>(
+    parent: &str,
+    child: Node<'t>,
+    at: usize,
+) -> Box<dyn Iterator<Item = (String, Node<'t>)> + 't> {
+    let path = match child.name() {
+        [] => format!("{parent}[{at}]"),
+        name => format!("{parent}[{}]", String::from_utf8_lossy(name)),
+    };
+    match child.is_container() && is_too_long(child.text()) {
+        true => {
+            Box::new(child.children().enumerate().flat_map(move |(at, child)| json_parts(&path, child, at)))
+        }
+        false => Box::new(std::iter::once((path, child))),
+    }
 }
 
 /// Describes a key in a list. `size` is the result of its [`size_command`].
@@ -435,7 +459,7 @@ fn to_json(value: Reply) -> Json {
     match value {
         Reply::Integer(number) => number.into(),
         Reply::Status(text) | Reply::Decimal(text) => text.into(),
-        Reply::Double(number) => f64::from(number).to_string().into(),
+        Reply::Double(number) => format_double(number.into()).into(),
         Reply::Bytes(text) if is_too_long(&text) => {
             format!("{}... ({} more bytes)", escape(&text[..TEXT_BYTES_MAX]), text.len() - TEXT_BYTES_MAX)
                 .into()

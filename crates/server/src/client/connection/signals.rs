@@ -17,7 +17,7 @@ use tokio::{io::AsyncRead, sync::watch, time::Instant};
 
 use super::{Connection, evicted};
 use crate::{
-    client::state::permissions,
+    client::permissions,
     core::{Notice, memory::Evicted},
 };
 
@@ -119,8 +119,10 @@ impl Connection<'_> {
         let state = &mut self.host.state;
         let before = state.user.clone();
         let may_stay = state.update_permissions(self.host.service);
-        let keeps_permissions =
-            || may_stay && before.as_deref().map(permissions) == state.user.as_deref().map(permissions);
+        let keeps_permissions = || {
+            may_stay
+                && before.as_deref().map(permissions::rules) == state.user.as_deref().map(permissions::rules)
+        };
         if self.machine.has_blocking_task() && !keeps_permissions() {
             // The client will reconnect, and send its command again. Then the new permissions
             // apply.

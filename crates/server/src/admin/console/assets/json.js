@@ -7,19 +7,23 @@ const DEPTH_MAX = 32;
 const ESCAPES = { "\\\\": "\\", "\\n": "\n", "\\x09": "\t", "\\x0d": "\r" };
 const TOKEN = /"(?:[^"\\]|\\.)*"|\{\s*\}|\[\s*\]|[{}[\],:]|[^\s{}[\],:]+/g;
 
-/** Takes a text as the server has escaped it. Returns null unless it's a JSON object or array without invisible characters. */
-export function formatJson(escaped) {
+/** Takes a text as the server has escaped it. Returns the stored text, or null unless it's a JSON object or array without invisible characters. */
+export function unescapeJson(escaped) {
   let isPrintable = true;
   const text = escaped.replace(/\\(?:x..|.)/g, escape => {
     isPrintable &&= escape in ESCAPES;
     return ESCAPES[escape];
   });
-  if (!isPrintable || !/^\s*[{[]/.test(text) || !isJson(text)) return null;
+  return isPrintable && /^\s*[{[]/.test(text) && isJson(text) ? text : null;
+}
+
+/** Takes valid JSON. */
+export function formatJson(text) {
   let depth = 0, formatted = "";
   const newLine = () => `\n${"  ".repeat(depth)}`;
   for (const token of text.match(TOKEN)) {
     if (token === "{" || token === "[") {
-      if (++depth > DEPTH_MAX) return null;
+      if (++depth > DEPTH_MAX) return text;
       formatted += token + newLine();
     } else if (token === "}" || token === "]") {
       depth--;

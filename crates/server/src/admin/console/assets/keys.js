@@ -1,14 +1,13 @@
 // The third page: keys and their values. The server has escaped all bytes that aren't text.
 
-import { formatJson, plainJson } from "./json.js";
+import { formatJson, plainJson, unescapeJson } from "./json.js";
 import { shardNotice } from "./shards.js";
 import { forgetOverviews, forgetSamples, keysOverview } from "./summary.js";
-import { apiInTurn, bytes, count, empty, h, load, notice, percent, plural, redraw, span, table } from "./view.js";
+import { apiInTurn, bytes, count, empty, h, load, notice, percent, plural, redraw, span, table, withSpaces } from "./view.js";
 
-const DATABASES = 16;
 /** A search continues by itself for this many requests that find nothing. */
 const EMPTY_PAGES_MAX = 10;
-/** The server sends no more groups of a stream. */
+/** The server sends no more groups of a stream, and no more pending entries of a group. */
 const GROUPS_MAX = 20;
 
 /** For each type: the unit of its size, and the columns of its rows. A test in keys.rs checks that no type is missing. */
@@ -33,16 +32,17 @@ export function forgetKeys() {
 }
 
 export function keysPage(state) {
-  followAddress();
+  const { databases, shard } = state.session;
+  followAddress(databases[0] ?? 0);
   const option = (value, label, chosen) => h("option", { value, selected: value === chosen }, label);
   return [
     h("div", h("h1", "Keys"), shardNotice(state, "keys")),
     h("form.search", { role: "search", onsubmit, onchange: ({ target }) => target.matches("select") && target.form.requestSubmit() },
       h("label.grows", "Prefix", h("input", { name: "prefix", value: search.prefix, placeholder: "user:", autocomplete: "off", autocapitalize: "off", spellcheck: "false" })),
       h("label", "Type", h("select", { name: "type" }, option("", "all", search.type), Object.keys(TYPES).map(type => option(type, typeLabel(type), search.type)))),
-      h("label", "Database", h("select", { name: "database" }, Array.from({ length: DATABASES }, (_, number) => option(number, `${number}`, search.database)))),
+      h("label", "Database", h("select", { name: "database" }, databases.map(number => option(number, `${number}`, search.database)))),
       h("button.primary", "Search")),
-    h("div", !search.prefix && !shown && keysOverview(search, { address, keyCells })),
+    h("div", !search.prefix && !shown && keysOverview(search, { address, keyCells, shard })),
     h(shown ? "div.browser.open" : "div.browser",
       h("section.list", { "aria-label": "Keys", "aria-busy": `${search.isBusy}` }, list()),
       h("section.value", { "aria-label": "Value", tabindex: -1, "aria-busy": `${shown?.isBusy ?? false}` }, shown ? value() : empty("Choose a key to see its value."))),
@@ -58,9 +58,9 @@ function address(changes) {
 }
 
 /** Starts the search and opens the key that the address names, unless they're already on display. */
-function followAddress() {
+function followAddress(firstDatabase) {
   const parameters = new URLSearchParams(location.hash.slice("#keys".length));
-  const wanted = { database: +parameters.get("db"), prefix: parameters.get("prefix") ?? "", type: parameters.get("type") ?? "" };
+  const wanted = { database: +(parameters.get("db") ?? firstDatabase), prefix: parameters.get("prefix") ?? "", type: parameters.get("type") ?? "" };
   if (!search || address(wanted) !== address()) {
     search = { ...wanted, keys: [], next: null };
     shown = undefined;
@@ -97,6 +97,7 @@ const findMore = own => load(own, async () => {
 
 /** Shows the page at the last cursor. The earlier cursors lead back. */
 const turnTo = (own, cursors) => load(own, async () => {
+  own.wanted = cursors;
   own.page = await apiInTurn("key", { database: own.database, key: own.key, cursor: cursors.at(-1) });
   own.cursors = cursors;
 });
@@ -108,13 +109,21 @@ function size({ type, size }) {
 
 const lifetime = ({ ttl_ms }) => (ttl_ms > 0 ? span(ttl_ms / 1000) : "");
 const typeLabel = type => TYPES[type]?.label ?? type ?? "hidden";
+const keyName = key => (key ? withSpaces(key) : "(empty name)");
 const badge = type => h("span.type", typeLabel(type));
 
 /** The name and the type of a key, for a row of a table. */
-const keyCells = ({ key, is_cut, type }) => [
-  is_cut ? h("span.key", key) : h("a.key", { href: address({ key }), "aria-current": key === shown?.key && "true" }, key || "(empty name)"),
-  badge(type),
-];
+function keyCells({ key, is_cut, type }) {
+  // The address of the open key doesn't change, so nothing else would read it again.
+  function onclick() {
+    if (key === shown?.key) turnTo(shown, [null]);
+  }
+  const link = { href: address({ key }), "data-key": key, "aria-current": key === shown?.key && "true", onclick };
+  return [is_cut ? h("span.key", keyName(key)) : h("a.key", link, keyName(key)), badge(type)];
+}
+
+/** Whether the server hasn't answered or was busy, as opposed to refusing the request. */
+const isTemporary = error => error?.status === 0 || error?.status >= 500;
 
 function list() {
   const { keys, covered, next, isBusy, error } = search;
@@ -124,20 +133,21 @@ function list() {
     : keys.length ? plural(keys.length, "key") : "No matching keys that you have permission to read.";
   return [
     h("div.scrolls", keys.length > 0 && table(columns, keys.map(row))),
-    error ? notice("bad", error.message)
-      : h("div.pager", h("span", { role: "status" }, summary), next && h("button", { onclick: () => findMore(search) }, "More keys")),
+    h("div.pager", error ? notice("bad", error.message) : h("span", { role: "status" }, summary),
+      (next || isTemporary(error)) && h("button", { onclick: () => findMore(search) }, error ? "Try again" : "More keys")),
   ];
 }
 
 function value() {
-  const { key, page, cursors, error } = shown;
+  const { key, page, cursors, wanted, error } = shown;
   const close = () => (location.hash = address());
-  const title = h("div.title", { onkeydown: ({ key }) => key === "Escape" && close() }, h("h2", key || "(empty name)"), h("button", { onclick: close }, "Close"));
-  if (error || !page) return [title, error ? notice("bad", error.message) : empty("Reading…")];
+  const title = h("div.title", { onkeydown: ({ key }) => key === "Escape" && close() }, h("h2", keyName(key)), h("button", { onclick: close }, "Close"));
+  const failure = error && h("div.pager", notice("bad", error.message), isTemporary(error) && h("button", { onclick: () => turnTo(shown, wanted) }, "Try again"));
+  if (!page || (error && !isTemporary(error))) return [title, failure || empty("Reading…")];
   const turn = (label, to) => h("button", { "aria-disabled": `${!to}`, onclick: () => to && turnTo(shown, to) }, label);
   const contents = page.type === "string"
     // One page of a longer string may be valid JSON by chance.
-    ? h("pre", page.next || cursors.length > 1 ? page.rows[0]?.[1] : text(page.rows[0]?.[1] ?? ""))
+    ? h("pre", page.next || cursors.length > 1 ? page.rows[0]?.[1] : text(page.rows[0]?.[1] ?? "", cell => withSpaces(cell, /(^ +| $)/)))
     : table(TYPES[page.type].columns, page.rows.map(row => row.map(cell => text(cell, TYPES[page.type].display))));
   function onchange({ target }) {
     formatsJson = target.checked;
@@ -148,20 +158,21 @@ function value() {
     h("p.facts", badge(page.type), h("span", size(page)), h("span", page.ttl_ms > 0 ? `expires in ${lifetime(page)}` : page.ttl_ms === -1 && "never expires"),
       contents.querySelector(".json") && h("label.check", h("input", { type: "checkbox", checked: formatsJson, onchange }), "Format JSON")),
     h("div", page.type === "stream" && groups(page.groups)),
-    h("div.scrolls.contents", { tabindex: 0, role: "group", "aria-label": "Contents" }, contents),
+    h("div.scrolls.contents", { "data-key": cursors.length, tabindex: 0, role: "group", "aria-label": "Contents" }, contents),
     (page.next || cursors.length > 1) && h("div.pager", h("span", { role: "status" }, `Page ${cursors.length}`),
       turn("Previous", cursors.length > 1 && cursors.slice(0, -1)), turn("Next", page.next && [...cursors, page.next])),
+    failure,
   ];
 }
 
-/** `display` converts the server's text, unless it appears as formatted JSON. */
-function text(cell, display = String) {
+/** `display` converts the server's text, unless it's a JSON object or array. */
+function text(cell, display = withSpaces) {
   if (Array.isArray(cell)) return fields(cell);
-  const formatted = formatJson(`${cell}`);
-  return formatted ? h("span.json", formatsJson ? formatted : display(cell)) : display(cell);
+  const json = unescapeJson(`${cell}`);
+  return json ? h("span.json", formatsJson ? formatJson(json) : json) : display(`${cell}`);
 }
 
-const fields = flat => flat.map((cell, at) => at % 2 === 1 && h("span.pair", h("span.field", flat[at - 1]), " ", text(cell), " "));
+const fields = flat => flat.map((cell, at) => at % 2 === 1 && h("span.pair", h("span.field", withSpaces(flat[at - 1])), " ", text(cell), " "));
 
 function groups(all) {
   if (!all?.length) return empty(all ? "No consumer groups." : "To see consumer groups, you need permission to run XINFO GROUPS.");
@@ -172,5 +183,7 @@ function groups(all) {
     table([["Group", "data.rest"], ["Consumers", "number"], ["Pending", "number"], ["Lag", "number"]], all.map(group)),
     all.length === GROUPS_MAX && empty(`Showing the first ${GROUPS_MAX} groups. Use XINFO GROUPS to list them all.`),
     pending.length > 0 && h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Pending entries" },
-      table([["Oldest pending", "data.id"], ["Consumer", "data.rest"], ["Idle", "number"], ["Deliveries", "number.medium"]], pending)));
+      table([["Oldest pending", "data.id"], ["Consumer", "data.rest"], ["Idle", "number"], ["Deliveries", "number.medium"]], pending)),
+    all.some(({ pending, oldest_pending }) => pending > oldest_pending?.length)
+      && empty(`Showing the oldest ${GROUPS_MAX} pending entries of each group. Use XPENDING to list them all.`));
 }

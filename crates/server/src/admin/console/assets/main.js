@@ -7,6 +7,7 @@ import { slowPage } from "./slow.js";
 import { api, empty, h, notice, patch, span } from "./view.js";
 
 const POLL_MS = 1_000;
+const SESSION_POLLS = 5;
 const HISTORY_MS = 900_000;
 /** `source` is a request of the page, besides the overview. It's repeated after `polls` polls. */
 const PAGES = {
@@ -51,7 +52,10 @@ function withEarlierPoints(overview, before) {
 }
 
 async function update(polls) {
+  if (state.isLoggingOut) return logOut();
   if (!state.session && !state.needsLogin) await refresh("session");
+  // The session names the shard, which changes in a split.
+  else if (state.session && polls % SESSION_POLLS === 0) refresh("session");
   if (!state.session) return;
   const { source, polls: interval } = PAGES[currentPage()];
   // Without a leader, the page's own request takes seconds, and the overview must not wait for it.
@@ -59,9 +63,22 @@ async function update(polls) {
   await refresh("overview");
 }
 
-function reset(needsLogin) {
-  state = { errors: {}, needsLogin };
+function reset(fields) {
+  state = { errors: {}, ...fields };
   forgetKeys();
+  draw();
+}
+
+function startOver() {
+  reset();
+  update(0);
+}
+
+/** The cookie stays valid until the server has confirmed the logout, so the polls repeat this until then. */
+async function logOut() {
+  const own = state;
+  await api("logout", {}).then(() => own === state && startOver(), error => (own.errors.logout = error));
+  draw();
 }
 
 function draw() {
@@ -73,6 +90,7 @@ function draw() {
   if (drawn !== name) main.replaceChildren();
   let contents;
   if (needsLogin) contents = login();
+  else if (state.isLoggingOut) contents = loggingOut(errors.logout);
   else if (!session) contents = waiting("Console", errors.session);
   else if (name === "overview" && !overview) contents = waiting("Overview", errors.overview);
   else contents = PAGES[name].draw(state, Math.max(240, main.clientWidth));
@@ -83,19 +101,21 @@ function draw() {
 
 const waiting = (title, error) => [h("h1", title), error ? notice("bad", error.message) : empty("Loading…")];
 
+const loggingOut = error =>
+  [h("h1", "Logging out"), error && notice("bad", `You're still logged in. ${error.message} Leave this page open, and it will keep trying.`)];
+
 function banner(current) {
   const { session } = state;
   const link = ([name, { title }]) => h("a", { href: `#${name}`, "aria-current": name === current && "page" }, title);
-  async function onclick() {
+  function onclick() {
     // The data must leave the screen even if the server doesn't answer.
-    await api("logout", {}).catch(() => {});
-    reset(false);
-    update(0);
+    reset({ isLoggingOut: true });
+    logOut();
   }
   return h("div.banner",
     h("span.brand", h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), h("b", "Pontoon"), session && h("span", clusterName(session))),
     session && h("nav", Object.entries(PAGES).map(link)),
-    session && h("span.user", h("span.medium", `${session.user} on server ${session.server}`), session.has_logged_in && h("button", { onclick }, "Log out")));
+    session && h("span.user", h("span", session.user, h("span.medium", ` on server ${session.server}`)), session.has_logged_in && h("button", { onclick }, "Log out")));
 }
 
 function staleness() {
@@ -115,10 +135,10 @@ function login() {
     const { user, password } = event.target.elements;
     try {
       await api("login", { user: user.value, password: password.value });
-      reset(false);
-      update(0);
+      startOver();
     } catch (error) {
       state.errors.login = error;
+      state.attempts = (state.attempts ?? 0) + 1;
       password.select();
       draw();
     }
@@ -129,12 +149,14 @@ function login() {
     h("label", "User", h("input", { name: "user", value: "default", required: true, autocomplete: "username", autocapitalize: "off" })),
     h("label", "Password", h("input", { name: "password", type: "password", autocomplete: "current-password" })),
     h("button.primary", "Log in"),
-    state.errors.login && notice("bad", state.errors.login.message));
+    state.errors.login ? notice("bad", state.errors.login.message, state.attempts > 1 && ` (Attempt ${state.attempts})`)
+      : state.endReason && notice("warning", state.endReason));
 }
 
 addEventListener("redraw", draw);
 addEventListener("resize", draw);
-addEventListener("loggedout", () => state.needsLogin || reset(true));
+addEventListener("loggedout", ({ detail }) => state.needsLogin || state.isLoggingOut || reset({ needsLogin: true, endReason: state.session && detail }));
+addEventListener("viewerchange", () => state.session && startOver());
 addEventListener("hashchange", () => {
   draw();
   update(0);

@@ -10,11 +10,11 @@ const LAG_DECADES = 4;
 /** The tiles cover this many points, one for each second, so that they can be read before they change. */
 const TILE_POINTS = 5;
 
-export function overviewPage({ overview, cluster }, width) {
+export function overviewPage({ session, overview, cluster }, width) {
   const problems = overview.problems.filter(problem => !problem.is_past);
   return [
     h("div", health(overview.health), problems.length > 0 && problemList(problems), importNotice(cluster),
-      shardNotice({ overview }, "metrics"), splitNotice({ overview })),
+      shardNotice({ session, overview }, "metrics"), splitNotice({ overview })),
     figures(overview),
     servers(overview.members),
     h("section", charts(overview, width), events(overview)),

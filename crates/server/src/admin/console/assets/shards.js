@@ -17,14 +17,14 @@ export function shardTable(state) {
   const consoles = ({ id, servers }) => id === own ? "this page"
     : servers.length ? servers.map(address => [link(address, state), " "]) : ["unknown: run ", h("code", "pontoon meet")];
   return all.length > 1 && section("Shards", [h("code", "pontoon status"), " shows the health of every shard"],
-    table([["Shard", "number.first"], ["Slots", "id"], ["Pinned databases", "id"], ["Consoles", "rest"]],
+    table([["Shard", "number.first"], ["Slots", "id"], ["Pinned databases", "id.medium"], ["Consoles", "rest"]],
       all.map(shard => [`${shard.id}`, shard.slots, shard.pinned.join(", ") || "none", consoles(shard)])));
 }
 
 /** Says that a page has only the `subject` of one shard. */
-export function shardNotice({ overview }, subject) {
-  const { own, slots, all } = overview?.shards ?? { all: [] };
-  return all.length > 1 && notice("past", `These are the ${subject} of shard ${own}, which owns slots ${slots}. `, h("a", { href: "#cluster" }, `All ${all.length} shards`));
+export function shardNotice({ session: { shard }, overview }, subject) {
+  return shard && notice("past", `These are only the ${subject} of shard ${shard.id}, which owns slots ${shard.slots}. `,
+    overview?.shards ? h("a", { href: "#cluster" }, `All ${overview.shards.all.length} shards`) : "The other shards have their own consoles.");
 }
 
 export function splitNotice({ overview }) {

@@ -1,7 +1,7 @@
 // The second page: which requests are slow, and why?
 
 import { shardNotice } from "./shards.js";
-import { bar, command, count, empty, h, legend, micros, notice, ownAddress, percent, problemList, rate, section, span, table } from "./view.js";
+import { bar, command, count, empty, h, legend, micros, notice, ownAddress, percent, problemList, rate, section, span, table, withSpaces } from "./view.js";
 
 /** The stages of a request in their order, with their labels. */
 const STAGES = {
@@ -14,7 +14,7 @@ const SLOWEST_MAX = 5;
 
 export function slowPage({ session, overview, slow, errors }) {
   return [
-    h("div", h("h1", "Problems and slow requests"), shardNotice({ overview }, "problems and requests")),
+    h("div", h("h1", "Problems and slow requests"), shardNotice({ session, overview }, "problems and requests")),
     overview && doctor(overview),
     overview && typicalWrite(overview.points),
     slow ? [load(slow), slowest(slow), newest(slow, ownAddress({ session, overview })), commands(slow.commands)] : errors.slow && notice("warning", errors.slow.message),
@@ -64,6 +64,8 @@ const newest = ({ requests, silent }, address) =>
     requests.length === 0 && [empty("No slow requests. To lower this server's threshold to 2 ms, run:"),
       command(`pontoon cli --direct ${address ? `--servers ${address} ` : ""}CONFIG SET slowlog-log-slower-than 2000`)]);
 
+const argument = (text, isScript) => [" ", isScript ? h("span.quiet", text) : withSpaces(text)];
+
 /** Servers of earlier versions report neither the user nor the database. */
 const origin = ({ user, database }) => [user !== null && [" · user ", h("code", user)], database !== null && ` · database ${database}`];
 
@@ -71,7 +73,7 @@ function requestSection(title, subtitle, requests, ...notes) {
   const stages = Object.keys(STAGES).filter(stage => requests.some(request => request.stages_us[stage]));
   const row = request => [
     micros(request.time_us),
-    [h("code.request", h("b", request.command), ` ${request.arguments?.join(" ") ?? ""}`),
+    [h("code.request", h("b", request.command), request.arguments?.map((text, at) => argument(text, at === 0 && request.command.startsWith("EVAL")))),
       h("span.cause", `${micros(request.cause_us)} ${request.cause}`, origin(request))],
     bar(stages.map(stage => [stage, request.stages_us[stage] ?? 0])),
     `${request.server}`,

@@ -1,11 +1,14 @@
 // The overview on the Keys page: which prefixes take up the space, and how long are the queues?
 
 import { Summary } from "./prefixes.js";
-import { apiInTurn, bar, bytes, clock, count, empty, h, load, notice, percent, plural, redraw, section, table } from "./view.js";
+import { apiInTurn, bar, bytes, clock, count, empty, h, load, notice, percent, plural, redraw, section, table, withSpaces } from "./view.js";
 
-/** The overview pauses after this many requests, each of which looks at 4,000 keys. */
+/** The number of keys that one request looks at. */
+const REQUEST_KEYS = 4_000;
+/** The overview scans a database of up to this many keys completely. In a larger one, it pauses after a sample. */
+const SMALL_KEYS_MAX = 250_000;
 const SAMPLE_REQUESTS = 5;
-/** The overview points out the keys that its estimates leave out if they exceed this share, which chance can't explain. */
+/** The overview points out the keys and bytes that its estimates leave out if they exceed this share, which chance can't explain. */
 const UNEXPLAINED_SHARE_MIN = 0.05;
 const MARKS = { exact: "", estimate: "≈ ", minimum: "≥ " };
 
@@ -20,23 +23,23 @@ export const forgetSamples = () => scans.forEach((scan, id) => scan.isFull || sc
  * Draws the overview, and requests its next part. Every reply causes a redraw, so a scan runs only while the page shows it.
  * `address` and `keyCells` link to a search and to a key.
  */
-export function keysOverview({ database, type }, { address, keyCells }) {
+export function keysOverview({ database, type }, { address, keyCells, shard }) {
   const id = address();
-  if (!scans.has(id)) scans.set(id, { database, type, summary: new Summary(), next: null, requestsLeft: SAMPLE_REQUESTS, opened: new Map() });
+  if (!scans.has(id)) scans.set(id, { database, type, summary: new Summary(), next: null, requests: 0, opened: new Map() });
   const scan = scans.get(id);
   const { root, isComplete } = scan.summary;
-  const isRunning = scan.requestsLeft > 0 && !isComplete && !scan.error;
+  const isRunning = !isComplete && !scan.error && (scan.isWanted ?? (scan.requests < SAMPLE_REQUESTS || isSmall(scan)));
   if (isRunning) scanMore(scan);
   function startOver() {
     scans.delete(id);
     redraw();
   }
   function stopOrContinue() {
-    Object.assign(scan, isRunning ? { requestsLeft: 0 } : { requestsLeft: Infinity, isFull: true, error: null });
+    Object.assign(scan, isRunning ? { isWanted: false } : { isWanted: true, isFull: true, error: null });
     redraw();
   }
   const { share, extent } = progress(scan.summary);
-  const status = isComplete ? `Scanned all keys at ${clock(scan.repliedAt)}` : `${isRunning ? "Scanning:" : "Sampled"} ${extent}`;
+  const status = isComplete ? `Scanned all keys${shard ? " of this shard" : ""} at ${clock(scan.repliedAt)}` : `${isRunning ? "Scanning:" : "Sampled"} ${extent}`;
   return h("div.summary", { role: "group", "aria-label": "Overview of the keys", "aria-busy": `${isRunning}` },
     h("div.pager",
       h("progress", { value: share, "aria-label": "Scanned" }),
@@ -47,6 +50,9 @@ export function keysOverview({ database, type }, { address, keyCells }) {
     root.keys > 0 ? h("div.halves", prefixTree(scan, address), longest(scan.summary, keyCells))
       : !isRunning && !isComplete && !scan.error && empty("No matching keys in the sample. Scan all keys to find them."));
 }
+
+/** If the number of keys isn't known, the progress so far gives an estimate. */
+const isSmall = ({ requests, summary: { totalKeys, covered } }) => (totalKeys ?? (requests * REQUEST_KEYS) / covered) <= SMALL_KEYS_MAX;
 
 /** Counts keys if their total is known, because one slot can hold most of them. */
 function progress({ root, isComplete, covered, totalKeys }) {
@@ -59,17 +65,20 @@ const scanMore = scan => load(scan, async () => {
   const reply = await apiInTurn("summary", { database: scan.database, type: scan.type || null, cursor: scan.next });
   scan.summary.add(reply);
   scan.next = reply.next;
-  scan.requestsLeft--;
+  scan.requests++;
   scan.repliedAt = Date.now();
 });
 
 function prefixTree({ summary, opened }, address) {
   const whole = summary.figures(summary.root);
   const measure = whole.bytes > 0 ? "bytes" : "keys";
-  const cells = ({ precision, keys, bytes: size }) => [
-    MARKS[precision] + count(precision === "estimate" ? +keys.toPrecision(3) : keys),
-    size > 0 ? MARKS[precision] + bytes(Math.round(size)) : "–",
-  ];
+  let hasMarks = false;
+  function cells({ precision, keys, bytes: size }) {
+    hasMarks ||= precision !== "exact";
+    return [MARKS[precision] + count(precision === "estimate" ? +keys.toPrecision(3) : keys), size > 0 ? MARKS[precision] + bytes(Math.round(size)) : "–"];
+  }
+  // The bars leave room for the part of the database that no prefix explains.
+  const barWhole = Math.max(whole[measure], (!summary.isComplete && measure === "bytes" && summary.totalBytes) || 0);
   const rows = (branches, parentPrefix, depth) => branches.flatMap(({ name, node }) => {
     const prefix = parentPrefix + name;
     const figures = summary.figures(node);
@@ -83,25 +92,31 @@ function prefixTree({ summary, opened }, address) {
     }
     const title = h("div.branch", Array.from({ length: depth }, () => h("span.indent")),
       canOpen ? h("button.toggle", { onclick, "aria-expanded": `${isOpen}`, "aria-label": `Prefixes under ${prefix}` }) : h("span.toggle"),
-      name === undefined ? h("span.quiet", "other keys") : h("a.key", { href: address({ prefix }) }, name),
+      name === undefined ? h("span.quiet", "other keys") : h("a.key", { href: address({ prefix }), "data-key": prefix }, withSpaces(name)),
       !summary.isComplete && node.tagged_keys > 0 && h("span.type", "hash tag"));
-    return [[title, ...cells(figures), bar([["writes", figures[measure]]], whole[measure])], ...(isOpen ? rows(below, prefix, depth + 1) : [])];
+    return [[title, ...cells(figures), bar([["writes", figures[measure]]], barWhole)], ...(isOpen ? rows(below, prefix, depth + 1) : [])];
   });
   const columns = [["Prefix", "rest"], ["Keys", "number"], ["Size", "number"], ["Share", "share.wide"]];
   const [keys, size] = cells(whole);
-  const unexplained = summary.totalKeys - whole.keys;
   return section("Prefixes", `${keys} ${keys === "1" ? "key" : "keys"}${whole.bytes > 0 ? `, ${size}` : ""}`,
+    h("div", !summary.isComplete && unseenNotice(summary, whole)),
     h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Prefixes" }, table(columns, rows(summary.branches(summary.root), "", 0))),
-    !summary.isComplete && [
-      unexplained > UNEXPLAINED_SHARE_MIN * summary.totalKeys
-        && notice("past", `The database has ${plural(summary.totalKeys, "key")}, so the sample misses about ${count(+unexplained.toPrecision(2))}. Scan all keys to find them.`),
-      h("p.cause", "≈ marks an estimate, and ≥ a lower bound. A sample can miss a very large key, and undercounts or misses prefixes with a {hash tag}."),
-    ],
+    hasMarks && h("p.cause", "≈ marks an estimate, and ≥ a lower bound. ", summary.isComplete
+      ? "There were too many prefixes to count them all." : "A sample can miss a very large key, and undercounts or misses prefixes with a {hash tag}."),
     whole.bytes === 0 && h("p.cause", "To see sizes, you need permission to run MEMORY USAGE."));
 }
 
+/** Any key that the scan hasn't seen could be the largest, so say how much is left. */
+function unseenNotice({ root, covered, totalKeys, totalBytes }, estimate) {
+  const isUnexplained = (total, estimated) => total - estimated > UNEXPLAINED_SHARE_MIN * total;
+  return notice("past", h("b", "This ranking may be wrong. "),
+    totalBytes > root.bytes ? `The scan hasn't seen ${bytes(totalBytes - root.bytes)} of the database's ${bytes(totalBytes)}` : `The scan has covered only ${percent(covered)} of the slots`,
+    isUnexplained(totalBytes, estimate.bytes) && `, and its estimates leave ${bytes(Math.round(totalBytes - estimate.bytes))} unexplained`, ". ",
+    isUnexplained(totalKeys, estimate.keys) && `The database has ${plural(totalKeys, "key")}, so the sample misses about ${count(+(totalKeys - estimate.keys).toPrecision(2))}.`);
+}
+
 function longest({ longest, unmeasured, isComplete }, keyCells) {
-  const rows = longest.flat().map(entry => [...keyCells(entry), count(entry.size)]);
+  const rows = longest.map(entry => [...keyCells(entry), count(entry.size)]);
   return section("Longest lists, streams and sorted sets", !isComplete && "so far: longer ones may be missing",
     rows.length ? h("div.scrolls", { tabindex: 0, role: "group", "aria-label": "Longest keys" }, table([["Key", "rest"], ["Type"], ["Length", "number"]], rows))
       : unmeasured === 0 && empty(isComplete ? "None with any elements." : "None in the sample. Scan all keys to find your queues."),

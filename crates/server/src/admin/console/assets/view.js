@@ -19,13 +19,27 @@ export function h(selector, ...children) {
 
 const present = children => children.flat(Infinity).filter(child => child !== false && child != null);
 
-/** Gives an element these children. Reuses its nodes, so that focus, selection and typed text survive. */
+const keyOf = node => node?.dataset?.key;
+
+/**
+ * Gives an element these children. Reuses its nodes, so that focus, selection and typed text survive.
+ * A node with a `data-key` is reused only for that key, so that a focused control never changes its meaning.
+ */
 export function patch(parent, ...children) {
   const wanted = present(children);
+  const keys = new Set(wanted.map(keyOf));
+  for (const old of [...parent.children]) if (keyOf(old) !== undefined && !keys.has(keyOf(old))) old.remove();
   wanted.forEach((node, at) => {
+    if (keyOf(node) !== undefined && keyOf(node) !== keyOf(parent.childNodes[at])) {
+      const moved = [...parent.childNodes].slice(at).find(old => keyOf(old) === keyOf(node));
+      const focused = moved?.contains(document.activeElement) && document.activeElement;
+      parent.insertBefore(moved ?? node, parent.childNodes[at] ?? null);
+      if (focused) focused.focus({ preventScroll: true });
+      if (!moved) return;
+    }
     const old = parent.childNodes[at];
     if (!old) parent.append(node);
-    else if (old.nodeName !== node.nodeName) old.replaceWith(node);
+    else if (old.nodeName !== node.nodeName || keyOf(old) !== keyOf(node)) old.replaceWith(node);
     else if (old.nodeType === Node.TEXT_NODE) old.data !== node.data && (old.data = node.data);
     else {
       for (const name of old.getAttributeNames()) if (!node.hasAttribute(name)) old.removeAttribute(name);
@@ -40,6 +54,9 @@ export function patch(parent, ...children) {
 /** Asks the page to draw itself again. */
 export const redraw = () => dispatchEvent(new Event("redraw"));
 
+/** The server's fingerprint of the user and the permissions with which the page has got its data. */
+let viewer;
+
 /** Returns the server's JSON. An error has the HTTP status, which is 0 if the server doesn't answer. */
 export async function api(path, body) {
   const post = body && { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body) };
@@ -50,8 +67,11 @@ export async function api(path, body) {
   } catch {
     throw Object.assign(new Error("This server is not responding."), { status: 0 });
   }
+  const before = viewer;
+  viewer = response.headers.get("pontoon-viewer") ?? viewer;
+  if (before && viewer !== before) dispatchEvent(new Event("viewerchange"));
   if (response.ok) return json;
-  if (response.status === 401 && path !== "login") dispatchEvent(new Event("loggedout"));
+  if (response.status === 401 && path !== "login") dispatchEvent(new CustomEvent("loggedout", { detail: json.error }));
   throw Object.assign(new Error(json.error), { status: response.status });
 }
 
@@ -98,7 +118,8 @@ export function span(seconds) {
 
 export function bytes(number) {
   const power = Math.min(4, Math.floor(Math.log2(Math.max(number, 1)) / 10));
-  return power ? `${rounded(number / 1024 ** power)} ${"KMGT"[power - 1]}iB` : `${number} B`;
+  const scaled = number / 1024 ** power;
+  return power ? `${scaled < 99.95 ? scaled.toFixed(1) : count(scaled)} ${"KMGT"[power - 1]}iB` : `${number} B`;
 }
 
 export const clock = (unixMs, hasSeconds = true) => new Date(unixMs).toTimeString().slice(0, hasSeconds ? 8 : 5);
@@ -120,9 +141,14 @@ export const section = (title, note, ...children) =>
 export const notice = (state, ...text) => h("p.notice", { role: state === "bad" && "alert" }, sign(state), h("span", text));
 export const empty = text => h("p.empty", text);
 
+/** Marks the spaces that a reader couldn't see or count: those at the ends, repeated ones, and unusual ones. */
+export const withSpaces = (text, spaces = /(^\s+|\s{2,}|\s$|[^\S ])/) =>
+  text.split(spaces).map((part, at) => (at % 2 ? h("span.space", part) : part));
+
 /** `columns` are pairs of a title and classes. A row has the contents of its cells. */
 export function table(columns, rows) {
-  const cells = (tag, row) => h("tr", row.map((cell, at) => h(`${tag}.${columns[at][1] ?? ""}`, [cell])));
+  const contents = (cell, classes) => (typeof cell === "string" && classes?.includes("data") ? withSpaces(cell) : cell);
+  const cells = (tag, row) => h("tr", row.map((cell, at) => h(`${tag}.${columns[at][1] ?? ""}`, [contents(cell, columns[at][1])])));
   return h("table", h("thead", cells("th", columns.map(([title]) => title))), h("tbody", rows.map(row => cells("td", row))));
 }
 
@@ -150,7 +176,7 @@ export function command(text) {
     await navigator.clipboard?.writeText(text).then(() => (copied = text), () => {});
     redraw();
   }
-  return h("div.command", h("code", text), h("button", { onclick, "aria-label": `Copy ${text}` }, copied === text ? "Copied" : "Copy"));
+  return h("div.command", { "data-key": text }, h("code", text), h("button", { onclick, "aria-label": `Copy ${text}` }, copied === text ? "Copied" : "Copy"));
 }
 
 /** The address for clients of the console's own server, or undefined. */
@@ -168,5 +194,5 @@ const withManualLinks = sentence =>
   sentence.split(/(docs\/operations\/[a-z-]+\.md)/).map((text, at) => (at % 2 ? h("a", { href: text, target: "_blank" }, text) : text));
 
 export const problemList = problems =>
-  h("ul.problems", problems.map(({ is_past, cause, sentence, command: text }) =>
-    h("li", sign(is_past ? "past" : ["no-leader", "no-quorum"].includes(cause) ? "bad" : "warning"), h("p", withManualLinks(sentence)), command(text))));
+  h("ul.problems", problems.map(({ is_past, cause, server, peer, sentence, command: text }) =>
+    h("li", { "data-key": [cause, server, peer].join() }, sign(is_past ? "past" : ["no-leader", "no-quorum"].includes(cause) ? "bad" : "warning"), h("p", withManualLinks(sentence)), command(text))));

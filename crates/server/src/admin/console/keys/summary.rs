@@ -13,7 +13,7 @@ use super::{
     scan::{Scan, has_hash_tag},
     size_command, to_json,
 };
-use crate::{client::permissions, net::text::escape};
+use crate::{client::permissions, diagnosis::status, net::text::escape};
 
 /// A request runs this many `SCAN`s, which take turns between as many ranges of slots. Otherwise
 /// the keys of one hash tag, which are adjacent, could use up the whole sample.
@@ -26,6 +26,8 @@ const PREFIX_BYTES_MAX: usize = 256;
 /// The types that serve as queues, and the number of keys of each type that a reply ranks.
 const QUEUE_TYPES: [ValueType; 3] = [ValueType::List, ValueType::Stream, ValueType::SortedSet];
 const LONGEST_MAX: usize = 5;
+/// The smallest size in each class of keys.
+const CLASS_BYTES_MIN: [u64; 4] = [0, 4 << 10, 64 << 10, 1 << 20];
 
 #[derive(Default)]
 struct Summary {
@@ -44,8 +46,10 @@ struct Tally {
     /// The part of the keys that have a hash tag, of which a scan sees either none or all.
     tagged_keys: u64,
     tagged_bytes: u64,
-    /// The size of the largest key without a hash tag, which an estimate shouldn't multiply.
-    largest_bytes: u64,
+    /// The other keys by [size class](CLASS_BYTES_MIN), so that an estimate needn't multiply a few
+    /// large keys along with many small ones.
+    class_keys: [u64; CLASS_BYTES_MIN.len()],
+    class_bytes: [u64; CLASS_BYTES_MIN.len()],
 }
 
 struct Queue {
@@ -71,11 +75,16 @@ pub(in crate::admin::console) async fn summarize(browser: &Browser<'_>) -> Resul
             .map(|queue| key_row(&queue.key, &json!(value_type.name()), &json!(queue.length)))
             .collect::<Json>()
     });
+    let total_keys = total_keys(browser).await?;
+    let may_measure = browser.key_command("memory usage", &Bytes::new()).is_some();
+    let database =
+        status::databases(browser.core).into_iter().find(|own| own.number == browser.database.number());
     Ok(json!({
         "prefixes": prefixes.collect::<Json>(),
         "longest": longest,
         "unmeasured": summary.unmeasured,
-        "total_keys": total_keys(browser).await?,
+        "total_bytes": database.filter(|_| may_measure && !total_keys.is_null()).map(|database| database.bytes),
+        "total_keys": total_keys,
         "covered": scan.covered(),
         "next": scan.next_cursor(),
     }))
@@ -135,7 +144,9 @@ impl Tally {
             self.tagged_keys += 1;
             self.tagged_bytes += bytes;
         } else {
-            self.largest_bytes = self.largest_bytes.max(bytes);
+            let class = CLASS_BYTES_MIN.partition_point(|min| *min <= bytes) - 1;
+            self.class_keys[class] += 1;
+            self.class_bytes[class] += bytes;
         }
     }
 }
