@@ -161,7 +161,7 @@ def move_documents(cluster, redis, url):
         tool("import", *source)
         check(f"import of {way}", pontoon)
         pontoon.call("FLUSHALL")
-    cluster.spawn("import", [cluster.binary, "import", url, "--servers", cluster.addresses()], cwd=cluster.directory)
+    cluster.spawn("import", [cluster.binary, "import", url, "--restart", "--servers", cluster.addresses()], cwd=cluster.directory)
     wait_for("the snapshot", lambda: int(pontoon.call("DBSIZE")) == len(documents))
     redis.call("JSON.ARRAPPEND", "array", "$", "1e2")
     redis.call("JSON.MSET", "object", "$.new", "null", "small:1", "$", "{}")

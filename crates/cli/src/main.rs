@@ -85,7 +85,9 @@ fn main() -> ExitCode {
         Command::History(args) => pontoon_archive::history::run(&args, pontoon_server::GROUP),
         Command::Verify(args) => directories::verify(args),
         Command::Restore(args) => directories::restore(args),
-        Command::Import(args) => pontoon_migrate::import::run(*args),
+        Command::Import(args) if args.finish => process::signals::listen()
+            .and_then(|signals| pontoon_migrate::import::run(*args, &|| !signals.is_empty())),
+        Command::Import(args) => pontoon_migrate::import::run(*args, &|| false),
         Command::Copy(args) => pontoon_migrate::copy::run(&args),
         Command::Compare(args) => pontoon_migrate::compare::run(args),
         Command::Export(args) => pontoon_migrate::export::run(args, pontoon_server::GROUP),

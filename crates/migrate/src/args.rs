@@ -81,6 +81,9 @@ pub struct CompareArgs {
     /// [default: all]
     #[arg(long, value_name = "N[:N],...", value_delimiter = ',', value_parser = list_item::<Mapping>)]
     pub databases: Vec<Mapping>,
+    /// With --databases, succeed although the source has no keys to compare
+    #[arg(long, requires = "databases")]
+    pub allow_empty: bool,
     /// With --databases, ignore the source's function libraries
     #[arg(long, requires = "databases")]
     pub skip_functions: bool,

@@ -103,6 +103,12 @@ pub fn run(args: CompareArgs) -> Result<(), Failure> {
             format_args!("keys that changed too often: {undecided}; stop the writes, and compare again");
         return Err(Failure::with_code(UNKNOWN, text));
     }
+    if keys == 0 && !args.databases.is_empty() && !args.allow_empty {
+        return Err(Failure::new(
+            "nothing was compared, because neither side has such keys: check --databases SOURCE:TARGET, or add \
+             --allow-empty",
+        ));
+    }
     output::print_line(format_args!("equal: {keys} keys in the source, differences: 0"));
     Ok(())
 }

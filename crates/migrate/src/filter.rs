@@ -55,6 +55,11 @@ impl Filter {
         &self.databases
     }
 
+    /// The source's side of [`Filter::mappings`].
+    pub(crate) fn sources(&self) -> Vec<u64> {
+        self.databases.iter().map(|mapping| mapping.source).collect()
+    }
+
     /// The cluster's side of [`Filter::mappings`].
     pub(crate) fn targets(&self) -> Vec<u64> {
         self.databases.iter().map(|mapping| mapping.target).collect()
@@ -72,7 +77,7 @@ impl Filter {
     /// filter.
     pub(crate) fn fingerprint(&self) -> u64 {
         let types = if self.skips_unsupported { " supported" } else { "" };
-        let sources: Vec<_> = self.databases.iter().map(|mapping| mapping.source).collect();
+        let sources = self.sources();
         let targets = self.targets();
         let targets = if targets == sources { String::new() } else { format!(" into {targets:?}") };
         CRC64.checksum(format!("{:?} {sources:?}{types}{targets}", self.patterns).as_bytes())

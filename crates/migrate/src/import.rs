@@ -17,6 +17,7 @@
 
 mod application;
 mod bloom;
+mod capacity;
 mod check;
 mod cluster;
 mod commands;
@@ -32,6 +33,7 @@ mod libraries;
 mod link;
 mod load;
 mod metadata;
+mod pause;
 mod position;
 mod settings;
 mod slots;
@@ -86,28 +88,33 @@ fn is_mistyped_url(source: &Path) -> bool {
     !Source::is_url(&text) && (text.contains('@') || text.contains(":/")) && !source.exists()
 }
 
-/// Checks, starts, resumes, finishes or aborts an import, as selected by `args`.
+/// Checks, starts, resumes, finishes or aborts an import, as selected by `args`. Once `is_interrupted`
+/// returns true, `--finish` withdraws its request and lifts its fence.
 ///
 /// # Errors
 ///
 /// Fails if either side is unavailable, the target isn't empty, or the data is corrupt,
 /// unsupported or over a limit. An import that has already begun stays open and can be resumed.
-pub fn run(args: ImportArgs) -> Result<(), Failure> {
+pub fn run(args: ImportArgs, is_interrupted: &dyn Fn() -> bool) -> Result<(), Failure> {
+    // clap waives a required option if another one conflicts with it.
+    if !args.finish && (args.raises_fence() || args.writers_stopped) {
+        return Err(Failure::new(
+            "nothing was done, because the options for the cutover need --finish: start the import without them",
+        ));
+    }
     if args.sources.iter().any(|source| is_mistyped_url(source)) {
         return Err(Failure::new(format_args!("the source doesn't exist, and {}", UrlError::Malformed)));
     }
     let cluster = ImportClient::new(&args.call)?;
+    let filter = &Filter::new(&args.skip, &args.databases, args.skip_unsupported, args.skip_functions)?;
     if args.finish {
-        return cluster
-            .into_shards(false)?
-            .with_import()?
-            .each(|cluster| finish::run(cluster, &args))
-            .map(drop);
+        let mut shards = cluster.into_shards(false)?;
+        shards.confine(&filter.targets())?;
+        return shards.with_import()?.each(|cluster| finish::run(cluster, &args, is_interrupted)).map(drop);
     }
     if args.abort {
         return cutover::abort(&mut cluster.into_shards(false)?, &args.spool);
     }
-    let filter = &Filter::new(&args.skip, &args.databases, args.skip_unsupported, args.skip_functions)?;
     let url = args.sources.iter().filter_map(|source| source.to_str()).find(|source| Source::is_url(source));
     let Some(url) = url else {
         if args.scan {
@@ -117,7 +124,15 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         let source = &names.join(" ");
         let shards = &mut cluster.into_shards(args.check)?;
         shards.confine(&filter.targets())?;
-        let reserved = shards.each(|cluster| if args.check { Ok(()) } else { cluster.reserve(source) });
+        let reserved = shards.each(|cluster| {
+            // A reservation would replace the record by which a rerun is recognized.
+            let is_rerun = |last: Status| last.state == ImportState::Finished && last.source == *source;
+            if args.check || cluster.status()?.is_some_and(is_rerun) {
+                Ok(())
+            } else {
+                cluster.reserve(source)
+            }
+        });
         let result =
             reserved.and_then(|_| import_files(shards, &args, &args.sources, source, filter, None, None));
         return result.inspect_err(|_| shards.release());
@@ -143,7 +158,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
     };
     let warnings = application::warn(source, shards.clusters[0].command_names().as_deref());
     if args.check {
-        check_target(shards, is_same)?;
+        check_target(shards, &args, is_same)?;
         // The spool itself may belong to an import that was interrupted.
         let spool = Spool::open(&args.spool.join("check"))?;
         let result = import_server(shards, &args, source, &spool, filter, None);
@@ -157,7 +172,7 @@ pub fn run(args: ImportArgs) -> Result<(), Failure> {
         return result;
     }
     let starts = shards.each(|cluster| prepare(cluster, args.restart, is_same))?;
-    if have_finished(&starts) {
+    if have_finished(&starts)? {
         return copy_remaining_users(&mut shards.clusters[0], &args, source);
     }
     let open = starts.into_iter().find_map(|start| if let Start::At(open) = start { open } else { None });
@@ -258,17 +273,19 @@ fn import_files(
         true => ImportId::Scan { filter_fingerprint: filter.fingerprint(), fingerprint: checked.fingerprint },
         false => ImportId::Files { fingerprint: checked.fingerprint },
     };
-    let is_same = |other: &Status| ImportId::parse(&other.id) == Some(id);
+    let is_same = |other: &Status| ImportId::parse(&other.id).as_ref() == Some(&id);
     let (server, mut losses) =
         scanned.map_or((None, Losses::new()), |(server, losses)| (Some(server), losses));
     let settings = Settings::read(server, &mut shards.clusters[0], args, plan)?;
+    let shard_count = shards.clusters.len();
     let check_losses = || {
+        losses.extend(capacity::losses(&checked.sizes, shard_count, &limits));
         losses.extend(settings.losses(filter, &checked));
         require_accepted(losses, &checked, args)
     };
     if args.check {
         if !args.scan {
-            check_target(shards, is_same)?;
+            check_target(shards, args, is_same)?;
         }
         libraries::check(&mut shards.clusters[0], &checked.final_libraries)?;
         return check_losses().and_then(|()| report_check(&checked));
@@ -277,7 +294,7 @@ fn import_files(
         Start::At(Some(open)) if !is_same(&open) => Err(is_another(&open)),
         start => Ok(start),
     })?;
-    if have_finished(&starts) {
+    if have_finished(&starts)? {
         return Ok(());
     }
     libraries::check(&mut shards.clusters[0], &checked.final_libraries)?;
@@ -290,9 +307,11 @@ fn import_files(
     let mut failed = 0;
     let epochs = shards.each(|cluster| {
         let Some(Start::At(_)) = starts.next() else { return Ok(None) };
-        let mut writer = Writer::begin(cluster, id, source, args.restart)?;
+        let mut writer = Writer::begin(cluster, id.clone(), source, args.restart)?;
         failed += load::run(&checked, filter, &mut writer, &|| Ok(()))?;
-        Ok(Some(writer.epoch()))
+        let epoch = writer.epoch();
+        capacity::check_loaded(cluster, &args.accept_loss)?;
+        Ok(Some(epoch))
     })?;
     if let Some(plan) = plan {
         plan.copy_settings(&mut shards.clusters[0])?;
@@ -314,17 +333,32 @@ fn import_files(
 }
 
 /// Fails if the import would find its target in use.
-fn check_target(shards: &mut Shards, is_same: impl Fn(&Status) -> bool) -> Result<(), Failure> {
+fn check_target(
+    shards: &mut Shards,
+    args: &ImportArgs,
+    is_same: impl Fn(&Status) -> bool,
+) -> Result<(), Failure> {
     if !shards.is_down {
-        shards.each(|cluster| prepare(cluster, false, &is_same))?;
+        have_finished(&shards.each(|cluster| prepare(cluster, args.restart, &is_same))?)?;
     }
     Ok(())
 }
 
-/// Fails if the data, or anything else that was `found`, has a loss that the user hasn't accepted.
+/// Fails if the data, or anything else that was `found`, has a loss that the user hasn't accepted,
+/// or if `--databases` seems to name a wrong database.
 fn require_accepted(mut found: Losses, checked: &Checked, args: &ImportArgs) -> Result<(), Failure> {
     found.extend(checked.losses());
     let outcome = if args.check { "the import would stop" } else { "nothing was written" };
+    if !args.allow_empty
+        && let Some(empty) =
+            args.databases.iter().find(|mapping| !checked.sizes.contains_key(&mapping.target))
+    {
+        return Err(Failure::new(format_args!(
+            "{outcome}, because the source has no keys to import in database {}: check --databases \
+             SOURCE:TARGET against its INFO keyspace, or add --allow-empty",
+            empty.source
+        )));
+    }
     Loss::check(&found, &args.accept_loss, outcome)
         .inspect_err(|_| print_line(format_args!("found {checked}")))
 }
@@ -342,16 +376,23 @@ enum Start {
     /// Resume this open import, or start a new one if `None`.
     At(Option<Status>),
     /// This import has already completed.
-    Finished(String),
+    Finished { source: String, has_data: bool },
 }
 
-/// Returns whether the import has already finished on every shard, and prints a note if so.
-fn have_finished(starts: &[Start]) -> bool {
-    let have_finished = starts.iter().all(|start| matches!(start, Start::Finished(_)));
-    if let Some(Start::Finished(source)) = starts.first().filter(|_| have_finished) {
+/// Returns whether the import has already finished on every shard, and prints a note if so. If its
+/// data is gone, that fails, because only the user knows whether it was consumed or is wanted again.
+fn have_finished(starts: &[Start]) -> Result<bool, Failure> {
+    let have_finished = starts.iter().all(|start| matches!(start, Start::Finished { .. }));
+    if let Some(Start::Finished { source, .. }) = starts.first().filter(|_| have_finished) {
+        if !starts.iter().any(|start| matches!(start, Start::Finished { has_data: true, .. })) {
+            return Err(Failure::new(format_args!(
+                "nothing was done, because the import of {source} has already finished, and repeating it would \
+                 bring back the keys that have been deleted since. If you want that, add --restart"
+            )));
+        }
         print_line(format_args!("the import of {source} has already finished"));
     }
-    have_finished
+    Ok(have_finished)
 }
 
 /// Decides where an import starts. Changes nothing, because `--restart` must not remove the old
@@ -368,10 +409,11 @@ fn prepare(
     match last {
         Some(open) if open.has_begun() && restarts && would_keep_keys(&open) => Err(cluster.not_empty()),
         Some(open) if open.has_begun() => Ok(Start::At((!restarts).then_some(open))),
-        _ if occupied.is_empty() && !cluster.has_blocking_functions()? => Ok(Start::At(None)),
         Some(last) if last.state == ImportState::Finished && is_same(&last) && !restarts => {
-            Ok(Start::Finished(last.source))
+            let has_data = !occupied.is_empty() || cluster.has_blocking_functions()?;
+            Ok(Start::Finished { source: last.source, has_data })
         }
+        _ if occupied.is_empty() && !cluster.has_blocking_functions()? => Ok(Start::At(None)),
         _ => Err(cluster.not_empty()),
     }
 }

@@ -1,5 +1,7 @@
 //! Reads keys from a Redis or Pontoon server using ordinary, pipelined commands.
 
+mod commands;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
@@ -21,6 +23,7 @@ use pontoon_cli_support::{
 use pontoon_kv::ValueType;
 use pontoon_resp::{ErrorCode, Reply, cluster::SlotRange, encode_request};
 
+pub(crate) use self::commands::CommandInfo;
 use crate::source::Source;
 
 /// Time limit for each reply.

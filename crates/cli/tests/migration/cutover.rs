@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
 
 use super::{
@@ -76,7 +77,8 @@ fn a_fence_for_some_users_lets_others_write_and_is_lifted_exactly() {
         // Another user writes to the imported database.
         let rules = redis.ask("ACL GETUSER shop");
         thread::scope(|scope| {
-            let finish = scope.spawn(|| finish(&cluster, &["--fence-users", "shop"]));
+            let finish =
+                scope.spawn(|| finish(&cluster, &["--fence-users", "shop", "--accept-loss", "writes"]));
             while !finish.is_finished() {
                 run(redis, "INCR overlooked; WAIT 9 10");
             }
@@ -95,6 +97,102 @@ fn a_fence_for_some_users_lets_others_write_and_is_lifted_exactly() {
         assert!(words(replica.connect().ask("ACL DRYRUN shop INCR n")).contains("no permissions"));
         expect(&cluster, &[("SELECT 7", "OK"), ("INCR n", "3")]);
     }
+}
+
+#[test]
+fn the_default_user_is_fenced_only_where_a_restart_keeps_all_transactions() {
+    for program in [Program::Redis70, Program::Redis88, Program::Valkey9] {
+        let Some(source) = program.start(None) else { continue };
+        let (cluster, redis) = (start_cluster(), &mut source.connect());
+        run(redis, "INCR n; PING");
+        let importer = Importer::following(&cluster, &source.url(), &["--databases", "0:1"]);
+        let finished = finish(&cluster, &["--fence-users", "default"]);
+        if program == Program::Redis88 {
+            finished.expect(0, &[]);
+            importer.end().expect(0, &[]);
+        } else {
+            finished.expect(1, &["can't be fenced", "a user of its own"]);
+            run(redis, "INCR n");
+        }
+    }
+}
+
+#[test]
+fn a_finished_import_satisfies_only_the_command_that_finished_it() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, redis) = (start_cluster(), &mut source.connect());
+    run(redis, "ACL SETUSER a on ~* +@all; ACL SETUSER b on ~* +@all; SELECT 1; INCR n; SELECT 0");
+    let importer = Importer::following(&cluster, &source.url(), &["--databases", "1"]);
+    finish(&cluster, &["--databases", "1,2", "--fence-users", "b"]).expect(1, &["start the import into"]);
+    finish(&cluster, &["--fence-users", "a"]).expect(0, &[]);
+    importer.end().expect(0, &[]);
+
+    finish(&cluster, &["--fence-users", "a"]).expect(0, &["has finished"]);
+    finish(&cluster, &["--writers-stopped", "--databases", "1"]).expect(0, &["has finished"]);
+    finish(&cluster, &["--fence-users", "b"]).expect(1, &["no import is open", "isn't fenced"]);
+    finish(&cluster, &["--writers-stopped"]).expect(1, &["name yours with --databases"]);
+    finish(&cluster, &["--writers-stopped", "--databases", "2"]).expect(1, &["start the import into"]);
+    assert_eq!(redis.ask("ACL DRYRUN b INCR n"), Reply::Ok);
+    run(redis, "ACL SETUSER a +@all");
+    finish(&cluster, &["--fence-users", "a"]).expect(1, &["isn't fenced", "lost writes"]);
+}
+
+#[test]
+fn an_interrupted_cutover_withdraws_its_request_and_lifts_its_fence() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, redis) = (start_cluster(), &mut source.connect());
+    // Without an importer, the request stands. Without pings, the source's offset stays.
+    run(redis, "CONFIG SET repl-ping-replica-period 3600");
+    drop(Importer::following(&cluster, &source.url(), &[]));
+    let state = || import_field(&[cluster.port(1)], "state").unwrap();
+    for option in ["--fence", "--writers-stopped"] {
+        let mut finish = command(&cluster, &["import", "--finish", option, "--timeout", "600s"]);
+        let mut finish = Process::spawn(finish.stdout(Stdio::null()).stderr(Stdio::null()));
+        wait_until("the cutover is requested", || state() == "cutover");
+        finish.signal(Signal::SIGINT);
+        assert_eq!(finish.wait().code(), Some(1));
+        assert_eq!(state(), "open");
+        run(redis, "INCR n");
+    }
+}
+
+#[test]
+fn a_pause_is_no_cutover_while_sentinel_watches() {
+    for program in [Program::Redis70, Program::Redis88, Program::Valkey9] {
+        let Some(source) = program.start(None) else { continue };
+        let (cluster, redis, sentinel) = (start_cluster(), &mut source.connect(), &mut source.connect());
+        let importer = Importer::following(&cluster, &source.url(), &[]);
+        run(sentinel, "CLIENT SETNAME sentinel-0123abcd-cmd");
+        run(redis, "CLIENT PAUSE 600000 WRITE");
+        finish(&cluster, &["--writers-stopped"]).expect(1, &["still open", "Sentinel"]);
+        assert!(importer.text().contains("run CLIENT UNPAUSE"), "{}", importer.text());
+        match program {
+            Program::Redis88 => run(sentinel, "CLIENT SETNAME other"),
+            Program::Redis70 | Program::Valkey9 => run(redis, "CLIENT UNPAUSE"),
+        }
+        importer.finish(&cluster);
+    }
+}
+
+#[test]
+fn a_fence_stops_all_writers_of_the_imported_databases_and_no_others() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, admin, url) = (start_cluster(), &mut source.connect(), source.url());
+    let (slow, reader) = (&mut source.connect(), &mut source.connect());
+    run(admin, "ACL SETUSER a on nopass ~* +@all; ACL SETUSER b on nopass ~* +@all");
+    run(admin, "ACL SETUSER r on nopass ~* +@read +select; SELECT 4; INCR stays; SELECT 3; INFO");
+    run(slow, "AUTH a any; SELECT 3; INCR n; GET n");
+    run(reader, "AUTH r any; SELECT 3; GET n");
+    let importer = Importer::following(&cluster, &url, &["--databases", "3:7"]);
+    finish(&cluster, &["--fence-users", "b"]).expect(1, &["user \"a\" is using database 3"]);
+    finish(&cluster, &["--fence"]).expect(1, &["all writes to database 4", "--fence-all"]);
+    run(slow, "INCR n");
+    finish(&cluster, &["--fence-users", "a"]).expect(0, &[]);
+    importer.end().expect(0, &[]);
+
+    let importer = Importer::following(&cluster, &url, &["--databases", "4"]);
+    finish(&cluster, &["--fence-all"]).expect(0, &["min-replicas-to-write 99"]);
+    importer.end().expect(0, &[]);
 }
 
 #[test]
@@ -142,7 +240,7 @@ fn no_crash_during_a_cutover_loses_a_write_or_leaves_both_sides_writable() {
     for (has_reached, victim) in
         steps.iter().flat_map(|step| ["importer", "leader", "finish"].map(|victim| (step, victim)))
     {
-        let mut importer = Some(Importer::following(&cluster, &master.url(), &[]));
+        let mut importer = Some(Importer::following(&cluster, &master.url(), &["--restart"]));
         let must_stop = AtomicBool::new(false);
         let acknowledged = thread::scope(|scope| {
             let writer = scope.spawn(|| {

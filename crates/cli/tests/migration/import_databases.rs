@@ -39,7 +39,7 @@ fn a_live_import_stays_inside_its_databases() {
     load(other, "own", 1);
     run(redis, "SET stays 1; SELECT 3; SET flushed 1");
     load(redis, "first", 2);
-    let mapping = ["--databases", "3:7,4:8"];
+    let mapping = ["--databases", "3:7,4:8", "--allow-empty"];
     let importer = Importer::following(&cluster, &url, &mapping);
     run(redis, "SET ready 1");
     await_value(&cluster, 1, "7", "ready", "1");
@@ -95,10 +95,53 @@ fn each_team_gets_its_own_import() {
 }
 
 #[test]
+fn a_rerun_does_not_refill_a_drained_database() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, url) = (start_cluster(), source.url());
+    run(&mut source.connect(), "RPUSH jobs 1");
+    let file = source.save();
+    Importer::following(&cluster, &url, &["--databases", "0:1"]).finish(&cluster);
+    let drain = || expect(&cluster, &[("SELECT 1", "OK"), ("LPOP jobs 9", "1")]);
+    let is_refused = |import: &[&str]| {
+        for options in [&["--check"][..], &[]] {
+            pontoon(&cluster, &[import, options].concat()).expect(1, &["already finished", "--restart"]);
+        }
+    };
+    drain();
+    is_refused(&["import", &url, "--databases", "0:1"]);
+    for source in [&[url.as_str(), "--scan"][..], &[file.to_str().unwrap()]] {
+        let import = [&["import", "--databases", "0:1"], source].concat();
+        pontoon(&cluster, &[&import[..], &["--restart"]].concat()).expect(0, &["imported"]);
+        drain();
+        is_refused(&import);
+    }
+}
+
+#[test]
+fn a_database_without_keys_is_taken_for_a_mistake() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, url) = (start_cluster(), source.url());
+    run(&mut source.connect(), "SELECT 3; SET k 1");
+    let file = source.save();
+    for source in [
+        &[url.as_str()][..],
+        &[url.as_str(), "--check"],
+        &[url.as_str(), "--scan"],
+        &[file.to_str().unwrap()],
+    ] {
+        pontoon(&cluster, &[&["import", "--databases", "3:7,33:8"], source].concat())
+            .expect(1, &["no keys to import in database 33", "--allow-empty"]);
+    }
+    pontoon(&cluster, &["compare", &url, "--databases", "7:3"]).expect(1, &["nothing was compared"]);
+    pontoon(&cluster, &["compare", &url, "--databases", "7:3", "--allow-empty"]).expect(0, &["equal"]);
+    pontoon(&cluster, &["import", &url, "--skip", "x", "--check", "--fence"]).expect(1, &["need --finish"]);
+}
+
+#[test]
 fn other_teams_keep_writing_on_both_sides_whichever_process_is_killed() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (mut cluster, redis, url) = (Cluster::start(3, &[]), &mut source.connect(), source.url());
-    let options = ["--databases", "3:7", "--skip", "cache:*"];
+    let options = ["--databases", "3:7", "--skip", "cache:*", "--allow-empty"];
     let must_stop = AtomicBool::new(false);
     run(redis, "CONFIG SET repl-backlog-size 100mb; SELECT 3");
     expect(&cluster, &[("INCR own", "1")]);

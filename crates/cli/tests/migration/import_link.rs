@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
 
 use super::{
@@ -72,6 +73,12 @@ impl Importer {
         let applied = || import_field(&self.ports, "offset")?.parse().ok();
         let has_all = eventually(|| (applied() >= Some(end)).then_some(()));
         assert!(has_all.is_some(), "{}", self.text());
+    }
+
+    pub(crate) fn paused(&self, meanwhile: impl FnOnce()) {
+        self.process.signal(Signal::SIGSTOP);
+        meanwhile();
+        self.process.signal(Signal::SIGCONT);
     }
 
     /// Kills an importer that may be about to exit by itself.
@@ -327,7 +334,7 @@ fn an_importer_stops_at_anything_it_cannot_replicate() {
         .expect(1, &["no longer has the writes", "--restart"]);
     pontoon(&cluster, &["import", "--finish", "--force"]).expect(0, &["are missing"]);
     expect(&cluster, &[("KEYS *", "after"), ("FLUSHALL", "OK")]);
-    let importer = Importer::following(&cluster, url, &["--skip", "no:*"]);
+    let importer = Importer::following(&cluster, url, &["--skip", "no:*", "--restart"]);
     pontoon(&cluster, &["import", "--abort"]).expect(0, &["the cluster is empty"]);
     importer.end().expect(1, &["the import has ended"]);
     expect(&cluster, &[("DBSIZE", "0"), ("SET own key", "OK")]);

@@ -3,9 +3,14 @@
 use std::{fs, thread};
 
 use super::{
-    data::run, import_files::expect, import_link::Importer, pontoon, server::Program, start_cluster,
+    data::run,
+    import_files::{expect, words},
+    import_link::Importer,
+    pontoon,
+    server::Program,
+    start_cluster,
 };
-use crate::support::{Cluster, Connection};
+use crate::support::{Cluster, Connection, wait_until};
 
 /// Asserts that the check and the import both stop, and both go on once the loss is accepted.
 fn needs_consent(cluster: &Cluster, import: &[&str], kind: &str) {
@@ -35,6 +40,39 @@ fn writes_during_a_scan_are_a_loss() {
         expect(&cluster, &[("DBSIZE", "0")]);
         pontoon(&cluster, &["import", &url, "--scan"]).expect(0, &["imported"]);
     }
+}
+
+#[test]
+fn a_save_during_a_scan_neither_hides_writes_nor_counts_as_one() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    let (cluster, source, url) = (start_cluster(), &mut redis.connect(), redis.url());
+    source.call(&["EVAL", "for i = 1, 30000 do redis.call('SET', i, i) end", "0"]);
+    for (commands, code, text) in [("INCR n; SAVE", 1, "--accept-loss writes"), ("SAVE", 0, "imported")] {
+        run(source, "CONFIG RESETSTAT");
+        run(source, if code == 0 { "INCR unsaved" } else { "SAVE" });
+        let scan = Importer::start(&cluster, &url, &["--scan"]);
+        // The scan reads the count of changes before its first SCAN.
+        wait_until("the scan begins", || words(source.ask("INFO commandstats")).contains("cmdstat_scan"));
+        scan.paused(|| run(source, commands));
+        scan.end().expect(code, &[text]);
+    }
+}
+
+#[test]
+fn a_database_that_is_too_small_is_a_loss() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    let cluster = Cluster::start(1, &["--db1-bytes-max", "1MiB", "--db1-eviction", "allkeys"]);
+    let (source, url) = (&mut redis.connect(), &redis.url());
+    run(source, "SET first 1");
+    let importer = Importer::following(&cluster, url, &["--databases", "0:1"]);
+    source.call(&["EVAL", "for i = 1, 30 do redis.call('SET', i, string.rep('x', 50000)) end", "0"]);
+    importer.await_writes(source);
+    pontoon(&cluster, &["import", "--finish", "--writers-stopped"]).expect(1, &["still open"]);
+    assert!(importer.text().contains("raise db1-bytes-max"), "{}", importer.text());
+    pontoon(&cluster, &["import", "--abort"]).expect(0, &["libraries that it added remain"]);
+    importer.end().expect(1, &[]);
+    pontoon(&cluster, &["import", url, "--databases", "0:1"]).expect(1, &["--accept-loss capacity"]);
+    needs_consent(&cluster, &["import", url, "--scan", "--databases", "0:1"], "capacity");
 }
 
 #[test]

@@ -138,7 +138,7 @@ fn skip_unsupported_follows_keys_that_change_their_type() {
     check();
     pontoon(&cluster, &["compare", &redis.url()]).expect(1, &["differences: 5", "--skip-unsupported"]);
     run(&mut cluster.connect(1), "FLUSHALL");
-    pontoon(&cluster, &["import", &redis.url(), "--scan", "--skip-unsupported"])
+    pontoon(&cluster, &["import", &redis.url(), "--scan", "--skip-unsupported", "--restart"])
         .expect(0, &["type array (5)"]);
     check();
     run(&mut cluster.connect(1), "SET old stale");

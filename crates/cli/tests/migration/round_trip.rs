@@ -77,7 +77,8 @@ fn round_trip(program: Program) {
 
     let scan = || {
         run(&mut cluster.connect(1), "FLUSHALL; FUNCTION FLUSH");
-        pontoon(&cluster, &["import", &source.url(), "--scan", "--accept-loss=ids"]).expect(0, &[]);
+        pontoon(&cluster, &["import", &source.url(), "--scan", "--accept-loss=ids", "--restart"])
+            .expect(0, &[]);
         differences(&cluster, &source)
     };
     let by_scan = scan();

@@ -28,7 +28,7 @@ pub struct ImportArgs {
     #[arg(value_name = "SOURCE", required_unless_present = "end", conflicts_with = "abort")]
     pub sources: Vec<PathBuf>,
     /// Dry run: count the keys and report anything that is unsupported or over a limit
-    #[arg(long, conflicts_with_all = ["end", "restart"])]
+    #[arg(long, conflicts_with = "end")]
     pub check: bool,
     /// Exclude keys that match a pattern such as 'cache:*'. May be repeated
     #[arg(long, value_name = "PATTERN", conflicts_with = "end")]
@@ -37,10 +37,13 @@ pub struct ImportArgs {
     #[arg(long, conflicts_with = "end")]
     pub skip_unsupported: bool,
     /// Import only these databases, while the cluster's others stay in use. 3:7 imports the
-    /// source's database 3 into database 7 [default: all]
+    /// source's database 3 into database 7. With --finish, names the import [default: all]
     #[arg(long, value_name = "N[:N],...", value_delimiter = ',', value_parser = list_item::<Mapping>)]
-    #[arg(conflicts_with = "end")]
+    #[arg(conflicts_with = "abort")]
     pub databases: Vec<Mapping>,
+    /// With --databases, go on although one of them has no keys in the source
+    #[arg(long, requires = "databases", conflicts_with = "end")]
+    pub allow_empty: bool,
     /// With --databases, don't add the source's function libraries to the cluster
     #[arg(long, requires = "databases")]
     pub skip_functions: bool,
@@ -49,7 +52,7 @@ pub struct ImportArgs {
         long,
         value_name = "KIND,...",
         value_delimiter = ',',
-        conflicts_with = "end",
+        conflicts_with = "abort",
         hide_possible_values = true
     )]
     pub accept_loss: Vec<Loss>,
@@ -62,7 +65,7 @@ pub struct ImportArgs {
     /// Directory for buffering the source's snapshot and replication stream
     #[arg(long, value_name = "DIR", default_value = "pontoon-spool")]
     pub spool: PathBuf,
-    /// Abort the import in progress and start over
+    /// Abort the import in progress and start over, or repeat one that has finished
     #[arg(long, conflicts_with = "end")]
     pub restart: bool,
     /// Cut over: verify that the source refuses writes, wait for the importer to apply the last
@@ -72,6 +75,9 @@ pub struct ImportArgs {
     /// With --finish, first make the source and its replicas refuse all writes
     #[arg(long, requires = "finish", conflicts_with_all = ["abort", "force", "writers_stopped"])]
     pub fence: bool,
+    /// Like --fence, even if the source has databases in use that the import leaves behind
+    #[arg(long, requires = "finish", conflicts_with_all = ["abort", "force", "writers_stopped", "fence", "fence_users"])]
+    pub fence_all: bool,
     /// Like --fence, but only for these Redis users, who must be the only writers of the imported
     /// data
     #[arg(
@@ -97,4 +103,10 @@ pub struct ImportArgs {
     /// How to connect to the cluster, and the request timeout.
     #[command(flatten)]
     pub call: CallArgs,
+}
+
+impl ImportArgs {
+    pub(crate) fn raises_fence(&self) -> bool {
+        self.fence || self.fence_all || !self.fence_users.is_empty()
+    }
 }

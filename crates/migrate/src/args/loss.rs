@@ -8,7 +8,7 @@ use pontoon_cli_support::terminal::failure::Failure;
 /// A kind of data or behavior that an import can detect, but not preserve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Loss {
-    /// Writes that the source received during --scan
+    /// Writes that the source receives during --scan, or from users outside of --fence-users
     Writes,
     /// TTLs of members in KeyDB, and those that KEEPTTL inherits from a skipped key
     Ttls,
@@ -30,6 +30,8 @@ pub enum Loss {
     Functions,
     /// Data that a module stores outside of keys
     Modules,
+    /// Keys that a database evicts, or writes that it refuses, because it exceeds its size limit
+    Capacity,
 }
 
 /// The kinds of loss that have been detected. Each has been described in a warning.

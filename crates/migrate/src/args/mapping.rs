@@ -1,6 +1,6 @@
 //! The values of `--databases`.
 
-use std::str::FromStr;
+use std::{fmt, str::FromStr};
 
 use pontoon_kv::Database;
 
@@ -9,6 +9,12 @@ use pontoon_kv::Database;
 pub struct Mapping {
     pub(crate) source: u64,
     pub(crate) target: u64,
+}
+
+impl fmt::Display for Mapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.source, self.target)
+    }
 }
 
 impl FromStr for Mapping {

@@ -53,6 +53,9 @@ const NOTES: &str = "redis-ver valkey-ver redis-bits ctime used-mem repl-id repl
 /// Maximum number of distinct unknown fields to warn about.
 const NAMED_FIELDS_MAX: usize = 100;
 
+/// What a key adds to its database's size, besides its name and value.
+const KEY_OVERHEAD_BYTES: u64 = 64;
+
 const BITMAP: &str = "the string is too long to be read or set at once, and is stored as a bitmap";
 
 /// A part of a file. Before Redis 7.0, an append-only file has a snapshot and then commands.
@@ -93,6 +96,9 @@ pub(crate) struct Checked {
     losses: Losses,
     /// The source databases that have a stream of expired keys.
     pub(crate) expiry_streams: BTreeSet<u64>,
+    /// The estimated bytes of each target database that gets keys. The commands of an append-only
+    /// file add nothing, because they may overwrite each other.
+    pub(crate) sizes: BTreeMap<u64, u64>,
 }
 
 impl Checked {
@@ -364,6 +370,8 @@ impl Checker<'_> {
             return Ok(());
         }
         *self.checked.keys.entry(measure.value_type.map_or("other", type_label)).or_default() += 1;
+        *self.checked.sizes.entry(database).or_default() +=
+            KEY_OVERHEAD_BYTES + key.len() as u64 + measure.bytes;
         if measure.is_miscounted {
             self.warn("the stream's length is wrong in the file, and will be recalculated");
         }
@@ -439,13 +447,20 @@ impl Checker<'_> {
         let limits = self.limits;
         let key = first_key(&words).map(|key| key_hash(translator.database, key));
         let before = self.checked.commands;
+        let is_scan = self.checked.on_failure == OnFailure::Stop;
         let result = translator.translate(words, &mut |operation| {
             self.checked.commands += 1;
             self.checked.doubts.add(&operation);
+            if first_key(&operation.words).is_some() {
+                let size = self.checked.sizes.entry(operation.database).or_default();
+                if is_scan && restored.is_none() {
+                    *size += operation.words.iter().skip(2).map(|word| word.len() as u64).sum::<u64>();
+                }
+            }
             let spans_slots = || slots::problem(&operation, self.pins?);
             if let Some(problem) = fit::problem(&operation, limits).or_else(spans_slots) {
                 self.refuse_once(key, problem);
-            } else if self.checked.on_failure == OnFailure::Stop && operation.words[0] == "SETBIT" {
+            } else if is_scan && operation.words[0] == "SETBIT" {
                 self.extend_string(&operation);
             } else if operation.words[0].eq_ignore_ascii_case(b"function") {
                 self.function(&operation.words);
@@ -469,6 +484,10 @@ impl Checker<'_> {
                     value.add(&part);
                     Ok(())
                 })?;
+                if is_scan {
+                    let size = self.checked.sizes.entry(self.filter.target(translator.database)).or_default();
+                    *size += KEY_OVERHEAD_BYTES + value.measure.bytes;
+                }
                 if let Some(problem) = value.problem(limits) {
                     self.refuse_once(key, format_args!("{name}: {problem}"));
                 }

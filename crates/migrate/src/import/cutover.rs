@@ -87,8 +87,12 @@ fn check_spool(directory: &Path, at: Position) -> Result<(), Failure> {
 }
 
 /// Requests the cutover and waits for it, repeating the request if a new importer takes over. Times
-/// out if there is no progress.
-pub(super) fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(), Failure> {
+/// out if there is no progress. After a failure, the request may still stand.
+pub(super) fn await_importer(
+    cluster: &mut ImportClient,
+    id: &str,
+    is_interrupted: &dyn Fn() -> bool,
+) -> Result<(), Failure> {
     let _progress = Progress::new("finishing", None, Unit::Share);
     let mut asked = None;
     let mut operations = 0;
@@ -102,19 +106,18 @@ pub(super) fn await_importer(cluster: &mut ImportClient, id: &str) -> Result<(),
         match status.state {
             ImportState::Finished => return Ok(()),
             ImportState::Aborted => return Err(none_open()),
+            _ if is_interrupted() => return Err(Failure::new("the import is still open: interrupted")),
             _ if asked != Some(status.epoch) => {
                 asked = request(cluster, status.epoch, true)?.then_some(status.epoch)
             }
             ImportState::Open => {
                 return Err(Failure::new(format_args!(
-                    "the import is still open: {} is still receiving writes or is not responding. See \
-                     the importer's output",
+                    "the import is still open: {} is still receiving writes, is not responding or is paused \
+                     under Sentinel, or a database is too small. The importer's output says which",
                     status.source
                 )));
             }
-            ImportState::Cutover
-                if progressed.elapsed() > cluster.patience && request(cluster, status.epoch, false)? =>
-            {
+            ImportState::Cutover if progressed.elapsed() > cluster.patience => {
                 return Err(Failure::new(
                     "the import is still open, and the importer is making no progress: rerun the import \
                      command, then --finish. If the source is gone for good, add --force",
@@ -172,6 +175,9 @@ pub(crate) fn abort(shards: &mut Shards, spool: &Path) -> Result<(), Failure> {
         _ => format!("{} are", open.target()),
     };
     print_line(format_args!("the import of {} was aborted, and {emptied} empty", open.source));
+    if !open.databases.is_empty() {
+        print_line("Any function libraries that it added remain, because other teams may use them.");
+    }
     Ok(())
 }
 

@@ -4,6 +4,7 @@
 //! an unreachable `min-replicas-to-write`, or ACL rules for some users. `CLIENT PAUSE` is no fence:
 //! it ends by itself, and it makes Sentinel promote a replica that isn't paused.
 
+pub(super) mod reach;
 mod users;
 
 use std::{
@@ -21,14 +22,22 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::Reply;
 
-use self::users::WriteCommands;
-use crate::source::{Source, join_address};
+use self::users::Commands;
+use crate::{
+    reader::CommandInfo,
+    source::{Source, join_address},
+};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A `min-replicas-to-write` of at least this many counts as a fence.
 const REPLICAS_UNREACHABLE: u64 = 99;
 /// Every Sentinel subscribes to this channel on the servers that it watches.
 const SENTINEL_CHANNEL: &str = "__sentinel__:hello";
+/// From Redis 7.0 on, a transaction in the append-only file is replayed with the permissions of
+/// `default`, so fencing that user makes a restart drop everyone's transactions and script writes.
+/// This is the first version known to have the fix (redis/redis#14545). Valkey 9.1 lacks it
+/// (valkey-io/valkey#3983), and calls itself Redis 7.2.
+const DEFAULT_USER_VERSION_MIN: [u64; 2] = [8, 8];
 
 /// The servers of a source, with the master last so that its writes stop as late as possible.
 pub(super) struct Fence {
@@ -117,6 +126,10 @@ impl Fence {
 
     /// Fences every server. Prints each change first, in case this process dies.
     pub(super) fn raise(&mut self) -> Result<(), String> {
+        print_line(
+            "If this command dies, run it again, because the import may finish without it. Undo the fence by \
+             hand only after `pontoon import --abort` has succeeded.",
+        );
         for server in &mut self.servers {
             let mut session = Session::open(&server.source)?;
             for Change { command, undo } in &server.changes {
@@ -228,12 +241,18 @@ impl<'a> Session<'a> {
         Ok(changes)
     }
 
+    fn commands(&mut self) -> Result<Commands, String> {
+        let commands = CommandInfo::parse_all(self.call(&["COMMAND"])?).map(Commands);
+        commands.ok_or_else(|| format!("{} sent an unexpected reply to COMMAND", self.source))
+    }
+
     fn for_users(&mut self, users: &[String], is_master: bool) -> Result<Vec<Change>, String> {
-        let commands = WriteCommands::parse(self.call(&["COMMAND"])?);
-        let commands =
-            commands.ok_or_else(|| format!("{} sent an unexpected reply to COMMAND", self.source))?;
+        let commands = self.commands()?;
         let mut changes = Vec::new();
         for name in users {
+            if name == "default" {
+                self.check_default_user()?;
+            }
             match self.call(&["ACL", "GETUSER", name])? {
                 Reply::Nil if is_master => return Err(format!("{} has no user {name:?}", self.source)),
                 Reply::Nil => {}
@@ -245,5 +264,21 @@ impl<'a> Session<'a> {
             }
         }
         Ok(changes)
+    }
+
+    /// Fails if fencing `default` can lose data. Today's persistence settings don't matter, because
+    /// Sentinel or an operator may save the rules, enable the append-only file or upgrade later.
+    fn check_default_user(&mut self) -> Result<(), String> {
+        let info = text(self.call(&["INFO", "server"])?);
+        let version = info.lines().find_map(|line| line.strip_prefix("redis_version:")).unwrap_or_default();
+        if version.split('.').flat_map(str::parse::<u64>).ge(DEFAULT_USER_VERSION_MIN) {
+            return Ok(());
+        }
+        Err(format!(
+            "the user \"default\" of {} can't be fenced, because Valkey and Redis before 8.8 may then drop \
+             every user's transactions and script writes when they load an append-only file. Give the team a \
+             user of its own, or move it last, with --fence-all",
+            self.source
+        ))
     }
 }

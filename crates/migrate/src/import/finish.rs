@@ -2,15 +2,17 @@
 //!
 //! The fence goes up before the cutover is requested, and comes down only after the cluster has
 //! confirmed that the request is withdrawn. So wherever this process dies, at most one side accepts
-//! writes, and a rerun finds the fence in place.
+//! writes, and a rerun finds the fence in place. A rerun after the cutover changes nothing, and
+//! succeeds only if it can tell that the finished import is the one that was meant.
 
 use std::{
+    collections::BTreeSet,
     thread,
     time::{Duration, Instant},
 };
 
 use pontoon_cli_support::{
-    remote::import::{ImportState, Status},
+    remote::import::{ImportState, Status, name_target},
     terminal::{
         failure::{Failure, UNKNOWN},
         output::print_line,
@@ -20,7 +22,8 @@ use pontoon_cli_support::{
 use super::{
     cluster::ImportClient,
     cutover::{self, POLL_INTERVAL},
-    fence::Fence,
+    fence::{Fence, reach},
+    id::ImportId,
     link::SourceState,
     position::Position,
 };
@@ -30,61 +33,115 @@ use crate::{args::ImportArgs, source::Source};
 const LAG_MAX: Duration = Duration::from_secs(1);
 const CATCH_UP_ROUNDS: usize = 10;
 
-const WITHOUT_FENCE: &str =
-    "If the source can't be fenced, as on a managed service, stop all writers and pass --writers-stopped";
+const WITHOUT_FENCE: &str = "If the source can't be fenced, as on a managed service, shut down all writers \
+     and pass --writers-stopped";
 
-pub(super) fn run(cluster: &mut ImportClient, args: &ImportArgs) -> Result<(), Failure> {
-    let first = cutover::finishable(cluster)?;
-    if first.is_open() && args.force {
-        cutover::force(cluster, &first, &args.spool)?;
-    } else if first.is_open() && args.writers_stopped {
-        cutover::await_importer(cluster, &first.id)?;
-    } else if first.is_open() {
-        behind_fence(cluster, &first, args)?;
+type IsInterrupted<'a> = &'a dyn Fn() -> bool;
+
+pub(super) fn run(
+    cluster: &mut ImportClient,
+    args: &ImportArgs,
+    is_interrupted: IsInterrupted,
+) -> Result<(), Failure> {
+    let last = cutover::finishable(cluster)?;
+    let named = BTreeSet::from_iter(&cluster.databases);
+    if !named.is_empty() && named != BTreeSet::from_iter(&last.databases) {
+        return Err(Failure::new(format_args!(
+            "nothing was done, because the last import is of {} into {}: start the import into {} first",
+            last.source,
+            last.target(),
+            name_target(&cluster.databases)
+        )));
+    }
+    if !last.is_open() {
+        confirm(&last, args)?;
+    } else if args.force {
+        cutover::force(cluster, &last, &args.spool)?;
+    } else if !args.writers_stopped {
+        behind_fence(cluster, &last, args, is_interrupted)?;
+    } else if let Err(failure) = cutover::await_importer(cluster, &last.id, is_interrupted)
+        && !withdraw(cluster, &last)?
+    {
+        return Err(failure);
     }
     print_line(format_args!(
         "the import of {} has finished: key expiry is enabled and clients can write to {}",
-        first.source,
-        first.target()
+        last.source,
+        last.target()
     ));
     Ok(())
 }
 
-fn behind_fence(cluster: &mut ImportClient, open: &Status, args: &ImportArgs) -> Result<(), Failure> {
-    let source = &match &args.sources[..] {
-        [] => Source::of_name(&open.source, &args.source)?,
-        [url] => Source::new(&url.to_string_lossy(), &args.source)?,
-        _ => return Err(Failure::new("--finish takes only one source")),
+/// Checks that a command which finds the import finished has had its whole effect.
+fn confirm(last: &Status, args: &ImportArgs) -> Result<(), Failure> {
+    let refused = |reason: &str| {
+        Failure::new(format_args!(
+            "nothing was done, because no import is open. If you meant a new one, start it first. The last \
+             one, of {} into {}, has already finished, but {reason}",
+            last.source,
+            last.target()
+        ))
     };
+    let is_live = matches!(ImportId::parse(&last.id), Some(ImportId::Link(_)));
+    if is_live && !args.writers_stopped && !args.force {
+        let fence = Fence::inspect(&source_of(last, args)?, &args.fence_users);
+        fence.and_then(|fence| fence.verify()).map_err(|reason| {
+            refused(&format!("{reason}. Stop its clients, and look for lost writes with `pontoon compare`"))
+        })
+    } else if args.raises_fence() {
+        Err(refused("it followed no server, so there is nothing to fence"))
+    } else if args.databases.is_empty() && !last.databases.is_empty() {
+        Err(refused("it may be another team's: name yours with --databases"))
+    } else {
+        Ok(())
+    }
+}
+
+fn source_of(import: &Status, args: &ImportArgs) -> Result<Source, Failure> {
+    match &args.sources[..] {
+        [] => Source::of_name(&import.source, &args.source),
+        [url] => Source::new(&url.to_string_lossy(), &args.source),
+        _ => Err(Failure::new("--finish takes only one source")),
+    }
+}
+
+fn behind_fence(
+    cluster: &mut ImportClient,
+    open: &Status,
+    args: &ImportArgs,
+    is_interrupted: IsInterrupted,
+) -> Result<(), Failure> {
+    let source = &source_of(open, args)?;
     let users = &args.fence_users;
     let refused = |reason: String| Failure::new(format_args!("the import is still open: {reason}"));
     let unverified = |reason: String| refused(format!("{reason}. {WITHOUT_FENCE}"));
     SourceState::of_master(source).map_err(|failure| unverified(failure.to_string()))?;
     let mut fence = Fence::inspect(source, users).map_err(unverified)?;
-    let may_raise = args.fence || !users.is_empty();
+    let may_raise = args.raises_fence();
     if !may_raise {
         let advice = "Add --fence, or --fence-users if other teams keep using the source";
         fence.verify().map_err(|reason| unverified(format!("{reason}. {advice}")))?;
     }
-    await_small_lag(cluster, open, source).map_err(refused)?;
+    if let Some(ImportId::Link(id)) = ImportId::parse(&open.id) {
+        reach::check(source, &id.databases, args).map_err(refused)?;
+    }
+    await_small_lag(cluster, open, source, is_interrupted).map_err(refused)?;
 
     // The servers are looked up again, in case there has been a failover.
     let verify = || Fence::inspect(source, users)?.verify();
     let raised = if may_raise { fence.raise().map_err(unverified) } else { Ok(()) };
     let result = raised
-        .and_then(|()| verify().and_then(|()| catch_up(cluster, open, source)).map_err(refused))
-        .and_then(|()| cutover::await_importer(cluster, &open.id));
-    if let Err(failure) = result {
-        let has_finished = withdraw(cluster, open).map_err(|reason| {
-            let text = format_args!("the import may have finished, so keep the source fenced: {reason}");
-            Failure::with_code(UNKNOWN, text)
-        })?;
-        if !has_finished {
-            if may_raise {
-                fence.lift();
-            }
-            return Err(failure);
+        .and_then(|()| {
+            verify().and_then(|()| catch_up(cluster, open, source, is_interrupted)).map_err(refused)
+        })
+        .and_then(|()| cutover::await_importer(cluster, &open.id, is_interrupted));
+    if let Err(failure) = result
+        && !withdraw(cluster, open)?
+    {
+        if may_raise {
+            fence.lift();
         }
+        return Err(failure);
     }
     verify().map_err(|reason| {
         let text = format_args!(
@@ -95,10 +152,15 @@ fn behind_fence(cluster: &mut ImportClient, open: &Status, args: &ImportArgs) ->
     })
 }
 
-fn await_small_lag(cluster: &mut ImportClient, open: &Status, source: &Source) -> Result<(), String> {
+fn await_small_lag(
+    cluster: &mut ImportClient,
+    open: &Status,
+    source: &Source,
+    is_interrupted: IsInterrupted,
+) -> Result<(), String> {
     for _ in 0..CATCH_UP_ROUNDS {
         let started = Instant::now();
-        catch_up(cluster, open, source)?;
+        catch_up(cluster, open, source, is_interrupted)?;
         if started.elapsed() <= LAG_MAX {
             return Ok(());
         }
@@ -107,11 +169,16 @@ fn await_small_lag(cluster: &mut ImportClient, open: &Status, source: &Source) -
 }
 
 /// Waits until the cluster has everything that the master has now.
-fn catch_up(cluster: &mut ImportClient, open: &Status, source: &Source) -> Result<(), String> {
+fn catch_up(
+    cluster: &mut ImportClient,
+    open: &Status,
+    source: &Source,
+    is_interrupted: IsInterrupted,
+) -> Result<(), String> {
     let master = SourceState::of_master(source).map_err(|failure| failure.to_string())?;
     let mut last = None;
     let mut progressed = Instant::now();
-    loop {
+    while !is_interrupted() {
         let status = current(cluster, open).map_err(|failure| failure.to_string())?;
         let at = Position::parse(&status.position).unwrap_or(Position::START);
         let is_in_history = at.replication_id == master.end.id
@@ -131,10 +198,18 @@ fn catch_up(cluster: &mut ImportClient, open: &Status, source: &Source) -> Resul
         }
         thread::sleep(POLL_INTERVAL);
     }
+    Err("interrupted".into())
 }
 
 /// Withdraws the request for the cutover, through the log. Returns whether that came too late.
 fn withdraw(cluster: &mut ImportClient, open: &Status) -> Result<bool, Failure> {
+    try_withdraw(cluster, open).map_err(|reason| {
+        let text = format_args!("the import may have finished, so keep writers off the source: {reason}");
+        Failure::with_code(UNKNOWN, text)
+    })
+}
+
+fn try_withdraw(cluster: &mut ImportClient, open: &Status) -> Result<bool, Failure> {
     for _ in 0..CATCH_UP_ROUNDS {
         let status = current(cluster, open)?;
         if status.state == ImportState::Finished {

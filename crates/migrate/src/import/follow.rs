@@ -20,7 +20,7 @@ use pontoon_cli_support::{
 use pontoon_kv::Limits;
 
 use super::{
-    Filter, NOT_INCLUDED, bloom, check,
+    Filter, NOT_INCLUDED, bloom, capacity, check,
     cluster::{ImportClient, is_another, refusal},
     commands::{CommandReader, Translator},
     cutover,
@@ -29,7 +29,7 @@ use super::{
     input::Fault,
     libraries,
     link::{Link, Shared, SourceState},
-    load,
+    load, pause,
     position::Position,
     report_check, require_accepted,
     settings::Settings,
@@ -81,6 +81,7 @@ fn follow_stream(
 ) -> Result<End, Failure> {
     let filter_fingerprint = filter.fingerprint();
     let limits = cluster.limits(args.check)?;
+    let mut databases = filter.sources();
     let (link, start, end, loaded_fingerprint) = match &open {
         Some(open) => {
             let (id, at) = match (ImportId::parse(&open.id), Position::parse(&open.position)) {
@@ -90,6 +91,7 @@ fn follow_stream(
                 _ => return Err(is_another(open)),
             };
             let loaded = at.replication_offset().map(|_| id.snapshot_fingerprint);
+            databases = id.databases;
             (None, id.start, recover(spool, id.start, at)?, loaded)
         }
         None => {
@@ -126,7 +128,9 @@ fn follow_stream(
                 // An open import has passed this check, and can resume while its source is down.
                 if open.is_none() {
                     let settings = Settings::read(Some(source), cluster, args, None)?;
-                    require_accepted(settings.losses(filter, checked), checked, args)?;
+                    let mut losses = settings.losses(filter, checked);
+                    losses.extend(capacity::losses(&checked.sizes, 1, &limits));
+                    require_accepted(losses, checked, args)?;
                     if !args.check {
                         settings.copy(cluster)?;
                     }
@@ -137,7 +141,7 @@ fn follow_stream(
                 Some(checked) => checked.fingerprint,
                 None => loaded_fingerprint.unwrap_or_default(),
             };
-            let id = ImportId::Link(LinkId { filter_fingerprint, start, snapshot_fingerprint });
+            let id = ImportId::Link(LinkId { filter_fingerprint, start, snapshot_fingerprint, databases });
             let mut writer = Writer::begin(cluster, id, &source.to_string(), args.restart && open.is_none())?;
             if let Some(checked) = checked.filter(|_| writer.position().section != Position::STREAM) {
                 load::run(&checked, filter, &mut writer, &|| check_link(shared))?;
@@ -218,7 +222,13 @@ impl<'a> Follower<'a> {
         news: Receiver<()>,
     ) -> Result<Follower<'a>, Failure> {
         let bloom_defaults = bloom::Defaults::of(source);
-        let fence = if filter.mappings().is_empty() { "--fence" } else { "--fence-users USER,..." };
+        let fence = match filter.mappings() {
+            [] => "--fence".to_string(),
+            mappings => {
+                let mappings: Vec<_> = mappings.iter().map(ToString::to_string).collect();
+                format!("--databases {} --fence-users USER,...", mappings.join(","))
+            }
+        };
         print_line(format_args!("following {source}. To cut over, run: pontoon import --finish {fence}"));
         let offset = writer.position().offset;
         let stream = SpoolReader::new(spool, offset)?;
@@ -400,6 +410,12 @@ impl<'a> Follower<'a> {
     /// Pings and expiring keys keep advancing the source's offset, so instead of waiting for it to
     /// settle, this samples it twice and checks for client writes in between.
     fn catch_up(&mut self) -> Result<Result<(), String>, Failure> {
+        let obstacle = pause::check(self.source).and_then(|()| {
+            capacity::check_loaded(self.writer.cluster, self.accepted).map_err(|failure| failure.to_string())
+        });
+        if obstacle.is_err() {
+            return Ok(obstacle);
+        }
         let states = SourceState::of_master(self.source).and_then(|first| {
             thread::sleep(QUIET);
             Ok((first, SourceState::of_master(self.source)?))

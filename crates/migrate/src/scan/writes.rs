@@ -6,14 +6,21 @@ use pontoon_resp::Reply;
 
 use crate::{
     filter::Filter,
-    reader::{Reader, on_key},
+    reader::{CommandInfo, Reader, on_key, words},
 };
+
+/// The fields of `INFO persistence` of which at least one changes when a save ends.
+const SAVES: [&str; 3] = ["rdb_last_save_time", "rdb_saves", "rdb_bgsave_in_progress"];
 
 /// Figures that writes change, but expiring keys don't.
 #[derive(Default)]
 pub(super) struct Evidence {
     /// Redis's count of changes, which covers all databases.
     changes: Option<String>,
+    /// A save resets `changes`.
+    saves: [Option<String>; 3],
+    /// The calls of all write commands, which include those that changed nothing.
+    write_calls: Option<u64>,
     /// Pontoon doesn't count changes, so its keys are read instead.
     revision_max: i64,
     keys_without_ttl: u64,
@@ -23,7 +30,10 @@ impl Evidence {
     pub(super) fn read(reader: &mut Reader, filter: &Filter) -> Result<Evidence, Failure> {
         let mut evidence = Evidence::default();
         if !reader.is_pontoon()? {
-            evidence.changes = reader.info("persistence")?.remove("rdb_changes_since_last_save");
+            let mut persistence = reader.info("persistence")?;
+            evidence.changes = persistence.remove("rdb_changes_since_last_save");
+            evidence.saves = SAVES.map(|name| persistence.remove(name));
+            evidence.write_calls = count_write_calls(reader);
             return Ok(evidence);
         }
         for database in reader.databases()?.into_keys().filter(|database| !filter.skips_database(*database)) {
@@ -47,8 +57,23 @@ impl Evidence {
     }
 
     pub(super) fn shows_writes_since(&self, earlier: &Evidence) -> bool {
+        if self.saves != earlier.saves {
+            return self.write_calls.is_none() || self.write_calls != earlier.write_calls;
+        }
         self.changes != earlier.changes
             || self.revision_max > earlier.revision_max
             || self.keys_without_ttl != earlier.keys_without_ttl
     }
+}
+
+/// Returns `None` if the source doesn't tell.
+fn count_write_calls(reader: &mut Reader) -> Option<u64> {
+    let commands = CommandInfo::parse_all(reader.try_call(words(&["COMMAND"])).ok()?)?;
+    let statistics = reader.info("commandstats").ok().filter(|statistics| !statistics.is_empty())?;
+    let calls = |(field, figures): (&String, &String)| {
+        let name = field.strip_prefix("cmdstat_")?.to_lowercase();
+        commands.iter().find(|command| command.is_write && command.name == name)?;
+        figures.strip_prefix("calls=")?.split(',').next()?.parse::<u64>().ok()
+    };
+    Some(statistics.iter().filter_map(calls).sum())
 }

@@ -4,38 +4,17 @@ use pontoon_cli_support::remote::import::text;
 use pontoon_resp::Reply;
 
 use super::Change;
-use crate::reader::{array, fields};
+use crate::reader::{CommandInfo, array, fields};
 
-/// Positions in an entry of the reply to `COMMAND`.
-const FLAGS: usize = 2;
-const CATEGORIES: usize = 6;
-const SUBCOMMANDS: usize = 9;
+/// All commands of a server.
+pub(super) struct Commands(pub(super) Vec<CommandInfo>);
 
-/// The commands of a server that change data. `@write` lacks those of older modules.
-pub(super) struct WriteCommands(Vec<WriteCommand>);
-
-struct WriteCommand {
-    name: String,
-    /// Names such as `@write`.
-    categories: Vec<String>,
-}
-
-impl WriteCommands {
-    /// Parses the reply to `COMMAND`.
-    pub(super) fn parse(reply: Reply) -> Option<WriteCommands> {
-        let list = |entry: &[Reply], at: usize| entry.get(at).cloned().and_then(array).unwrap_or_default();
-        let word = |reply| Some(String::from_utf8_lossy(&crate::reader::text(reply)?).to_lowercase());
-        let mut entries = array(reply)?;
-        let mut commands = Vec::new();
-        while let Some(entry) = entries.pop() {
-            let entry = array(entry)?;
-            entries.extend(list(&entry, SUBCOMMANDS));
-            if list(&entry, FLAGS).into_iter().filter_map(word).any(|flag| flag == "write") {
-                let categories = list(&entry, CATEGORIES).into_iter().filter_map(word).collect();
-                commands.push(WriteCommand { name: word(entry.first()?.clone())?, categories });
-            }
-        }
-        (!commands.is_empty()).then_some(WriteCommands(commands))
+impl Commands {
+    /// Whether a client that sends this command works with keys, unlike an administrator or a monitor.
+    pub(super) fn uses_keys(&self, name: &str) -> bool {
+        let is_for_keys = |category: &String| ["@read", "@transaction", "@scripting"].contains(&&**category);
+        let command = self.0.iter().find(|command| command.name == name);
+        command.is_some_and(|command| command.is_write || command.categories.iter().any(is_for_keys))
     }
 
     /// Returns the change that fences a user, if it needs one. `user` is the reply to `ACL GETUSER`.
@@ -62,16 +41,16 @@ impl WriteCommands {
         }))
     }
 
-    /// The last rule that names a command decides.
-    fn allowed_by<'a>(&'a self, rules: &'a str) -> impl Iterator<Item = &'a WriteCommand> {
-        self.0.iter().filter(move |command| {
+    /// Returns the writes that these rules allow. The last rule that names a command decides.
+    fn allowed_by<'a>(&'a self, rules: &'a str) -> impl Iterator<Item = &'a CommandInfo> {
+        self.0.iter().filter(|command| command.is_write).filter(move |command| {
             let last = rules.split_whitespace().rev().find(|rule| command.is_named_by(&rule.to_lowercase()));
             last.is_some_and(|rule| rule.starts_with('+'))
         })
     }
 }
 
-impl WriteCommand {
+impl CommandInfo {
     fn is_named_by(&self, rule: &str) -> bool {
         let subject = rule.trim_start_matches(['+', '-']);
         let is_parent =
