@@ -14,6 +14,7 @@ mod long_snapshot;
 mod membership;
 mod proxy_crashes;
 mod sessions;
+mod shared_writes;
 mod slow_writes;
 mod splits;
 mod subscribers;
@@ -87,6 +88,8 @@ pub enum Script {
     ProxyCrashes,
     /// Every accepted document is found, with the score that the query has asked for
     Search,
+    /// Writes that share a pipeline run once and in order, whatever fails
+    SharedWrites,
     /// A split completes even if its new servers lag by more than the log's length
     ShortLogSplit,
     /// One slow clock shortens no lock, whichever servers are down
@@ -134,7 +137,7 @@ impl Script {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.log_bytes_max = Some(LOG_BYTES_MAX);
             }
-            Script::ProxyCrashes => {
+            Script::ProxyCrashes | Script::SharedWrites => {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.limits.session_ttl_ms = 300_000;
                 setup.steady_proxy_links = true;
@@ -177,6 +180,7 @@ impl Script {
             Script::PowerCuts => membership::power_cuts(world, leader),
             Script::ProxyCrashes => proxy_crashes::run(world, seed),
             Script::Search => complete_results::search(world, leader),
+            Script::SharedWrites => shared_writes::run(world, seed),
             Script::ShortLogSplit => splits::short_log(world, leader),
             Script::SlowClock => clocks::slow_clock(world, leader),
             Script::SlowLearners => membership::slow_learners(world, leader),

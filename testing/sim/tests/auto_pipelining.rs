@@ -5,6 +5,7 @@ use pontoon_kv::Reply;
 use pontoon_proxy::{PipelineLimits, Settings};
 use pontoon_sim::{
     cluster::Cluster,
+    scripts::Script,
     time::{MS, SECOND},
     trace::Trace,
     world::{Setup, TimedLoad, World},
@@ -101,5 +102,12 @@ fn shared_requests_reach_their_own_clients_during_faults() {
             }
         }
         assert!(world.shared_reads().min(world.shared_writes()) > 100, "PONTOON_SEED={seed}: {pipelines:?}");
+    }
+}
+
+#[test]
+fn shared_writes_run_once_and_in_order_on_random_seeds() {
+    for seed in seeds(2) {
+        assert_eq!(Script::SharedWrites.run(seed, Trace::Off), Ok(()), "PONTOON_SEED={seed}");
     }
 }
