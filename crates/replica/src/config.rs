@@ -59,6 +59,11 @@ pub struct Config {
     /// Maximum size of the newest log entries in memory. Entries that aren't applied and durable
     /// yet stay in memory even above this size.
     pub window_bytes_max: u64,
+    /// While nobody is waiting for them, a follower collects committed entries up to this size, or
+    /// until the next tick. This bounds the work in front of its first client's read.
+    pub apply_batch_bytes_max: u64,
+    /// For this long after a client's request, a follower applies each entry at once.
+    pub eager_apply_ticks: u64,
     /// The size of the key range in one round of the [consistency check](pontoon_kv::consistency).
     pub check_range_bytes: u64,
     /// Microseconds of cooldown, with a lower step limit, per step of a sender's failed write.
@@ -90,6 +95,8 @@ impl Config {
             unwritten_bytes_max: 64 << 20,
             log_bytes_max: Some(128 << 20),
             window_bytes_max: 8 << 20,
+            apply_batch_bytes_max: 256 << 10,
+            eager_apply_ticks: 2_400,
             check_range_bytes: CHECK_RANGE_BYTES,
             cooldown_factor: 32,
         }

@@ -88,6 +88,7 @@
 //! | [`health`] | probes of links and disks, the health of the group, and when a leader resigns |
 //! | `log` | the newest log entries in memory, pending disk writes, and the rule for trimming |
 //! | `clock` | the cluster clock |
+//! | `apply_batch` | committed entries that a follower without clients applies together |
 //! | `apply_lag` | how long committed entries wait to be applied |
 //! | `commit_notifier` | notifies members of a commit at once if their clients wait for it |
 //! | `disk_space` | whether the cluster has disk space for more data |
@@ -103,6 +104,7 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+mod apply_batch;
 mod apply_lag;
 mod clock;
 mod commit_notifier;

@@ -1,5 +1,6 @@
 //! The [`Replica`] type and its entry points. The submodules contain the input handlers.
 
+mod batching;
 mod bootstrap;
 mod consistency;
 mod flow_control;
@@ -29,6 +30,7 @@ use raft::{GetEntriesContext, RawNode, StateRole, eraftpb};
 use self::{bootstrap::BootstrapVotes, membership::MembershipChanges};
 use crate::{
     ApplyState, Config, Message, MessageKind, Restored, Role, Status,
+    apply_batch::ApplyBatch,
     apply_lag::ApplyLag,
     clock::ClusterClock,
     commit_notifier::CommitNotifier,
@@ -64,6 +66,8 @@ pub struct Replica {
     stopped: BTreeMap<NodeId, Option<Term>>,
 
     requests: Requests,
+    /// The tick of the latest request that used the data.
+    requested_at: Option<u64>,
     read_index: ReadIndex,
     /// The undecided reads whose barriers are pending in `requests`, under the same tickets.
     undecided_reads: BTreeMap<Ticket, Read>,
@@ -75,6 +79,7 @@ pub struct Replica {
     /// The sender of the snapshot that is being installed.
     snapshot_sender: Option<NodeId>,
     applied: Index,
+    apply_batch: ApplyBatch,
     apply_lag: ApplyLag,
     empty_entries: EmptyEntries,
 
@@ -116,6 +121,8 @@ impl Replica {
             now: 0,
             clock: ClusterClock::new(clock),
             applied,
+            requested_at: None,
+            apply_batch: ApplyBatch::default(),
             apply_lag: ApplyLag::default(),
             empty_entries: EmptyEntries::default(),
             disk_space: ClusterSpace::default(),
@@ -194,6 +201,7 @@ impl Replica {
 
     /// Returns the actions to perform now. Call this after each batch of steps.
     pub fn outputs(&mut self) -> Vec<Output> {
+        self.apply_batch_if_due();
         self.advance_new_server();
         self.repeat_undecided_reads();
         if !self.new_server.has_left() {

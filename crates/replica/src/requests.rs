@@ -108,6 +108,11 @@ impl Requests {
         self.session.len() + self.calls.len() + self.delayed.len()
     }
 
+    /// Whether nothing is waiting for an outcome, not even the replica's own proposals.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0 && self.calls.is_empty()
+    }
+
     /// Returns the total size of the waiting commands.
     pub(crate) fn bytes(&self) -> u64 {
         self.session.bytes()

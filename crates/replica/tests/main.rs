@@ -1,6 +1,7 @@
 //! The crate's integration tests, with a module for each subject.
 
 mod arrival_order;
+mod batching;
 mod bootstrap;
 mod bounds;
 mod disk;

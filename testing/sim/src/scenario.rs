@@ -283,6 +283,8 @@ fn draw_config(usual: Config, rng: &mut Rng) -> Config {
         // With a lower limit, a slow disk would write one entry at a time, and not catch up in
         // time.
         unwritten_bytes_max: *rng.pick(&[5_000, 50_000, 64 << 20]),
+        apply_batch_bytes_max: *rng.pick(&[0, 300, 256 << 10, 256 << 10]),
+        eager_apply_ticks: *rng.pick(&[0, 0, 3, 2_400]),
         waiting_max: *rng.pick(&[4, 65_536, 65_536]),
         heartbeat_ticks: *rng.pick(&[1, 2]),
         election_ticks: *rng.pick(&[8, 16, 16]),

@@ -21,6 +21,7 @@ impl Replica {
         }
         self.read_index.on_tick(&mut self.raft, self.now);
         let committed = self.new_server.pause().unwrap_or(Index(self.raft.raft.raft_log.committed));
+        self.apply_batch.on_tick();
         self.apply_lag.on_tick(self.now, committed, self.applied);
         self.check_health();
         self.leave_again();

@@ -41,6 +41,9 @@ impl Replica {
 
     pub(super) fn on_request(&mut self, ticket: Ticket, sender: Sender, request: Request) {
         self.monitor.on_request();
+        if self.requested_at != Some(self.now) && uses_data(&request) {
+            self.requested_at = Some(self.now);
+        }
         if self.requests.is_stopping() && !is_report(&request) {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Stopping)));
             return;

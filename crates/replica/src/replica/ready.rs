@@ -103,6 +103,7 @@ impl Replica {
             self.membership_changes.on_snapshot(meta.index);
             self.update_membership();
             self.writes.install();
+            self.flush_apply_batch();
             self.outputs.push(Output::InstallSnapshot(meta));
         }
         let has_write = sync || commits_membership || reset_to.is_some() || !entries.is_empty();
@@ -128,7 +129,8 @@ impl Replica {
         }
         if !entries.is_empty() {
             self.membership_changes.on_committed(&entries);
-            self.outputs.push(Output::Apply(entries));
+            self.apply_batch.push(entries);
+            self.apply_batch_if_due();
         }
     }
 

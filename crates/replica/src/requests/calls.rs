@@ -49,6 +49,11 @@ impl Calls {
         self.waiters.len()
     }
 
+    /// Whether no call is pending, not even one of the replica's own.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.calls.is_empty()
+    }
+
     pub(crate) fn awaited_changes(&self) -> usize {
         self.awaited_changes.len()
     }

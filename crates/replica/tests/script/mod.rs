@@ -67,9 +67,10 @@ pub struct Script {
     clock_ms: u64,
 }
 
-/// Matches an empty member record, so that no announcement appears in the transcripts.
+/// Matches an empty member record, so that no announcement appears in the transcripts. Each
+/// entry is applied in the step that commits it.
 pub fn config() -> Config {
-    Config { levels: Levels::default(), ..Config::new(GroupId(1), NodeId(1), 7) }
+    Config { levels: Levels::default(), apply_batch_bytes_max: 0, ..Config::new(GroupId(1), NodeId(1), 7) }
 }
 
 /// Parses a command, such as `INCR key`.
