@@ -241,9 +241,17 @@ impl<S: Store> Machine<S> {
         ClusterTime(self.expiry.reached_ms())
     }
 
+    /// Whether the last entry may have left expired keys for [`Change::Expire`](crate::Change).
+    pub fn has_overdue_keys(&self) -> bool {
+        self.next_expiry_ms() <= self.applied.clock.0 && self.members.cut().is_none()
+    }
+
     fn next_due_ms(&self) -> u64 {
-        let expiry_ms = if self.import == Some(Scope::Cluster) { u64::MAX } else { self.expiry.next_ms() };
-        expiry_ms.min(self.indexes.next_work_ms())
+        self.next_expiry_ms().min(self.indexes.next_work_ms())
+    }
+
+    fn next_expiry_ms(&self) -> u64 {
+        if self.import == Some(Scope::Cluster) { u64::MAX } else { self.expiry.next_ms() }
     }
 
     /// The limits, position and clock with which [`read()`] executes a command on this state.

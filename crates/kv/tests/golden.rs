@@ -124,6 +124,7 @@ fn the_encoding_of_administrative_changes_is_frozen() {
     check(Change::Split(SplitStep::Check { at, servers: 3 }), "14 07 ff7f 03");
     check(Change::Adopt { version: MetadataVersion(2), copy: bytes("c") }, "18 02 0163");
     check(Change::Rejoin, "19");
+    check(Change::Expire { keys: 300 }, "38 ac02");
     let record =
         ArchiveRecord { stored: Index(1), restorable: Index(2), restorable_unix_ms: 3, gap_unix_ms: 4 };
     check(Change::RecordArchive(record), "20 01 02 03 04");

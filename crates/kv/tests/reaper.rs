@@ -1,8 +1,8 @@
 //! Lazy free: removing large values is cheap, and later entries free their chunks.
 
 use pontoon_kv::{
-    ClusterTime, Command, Entry, Index, Limits, Machine, Proposal, SessionId, SessionKind,
-    layout::CHUNK_BYTES,
+    Change, ClusterTime, Command, Entry, FeatureLevel, Index, Limits, Machine, Outcome, Proposal, Refusal,
+    SessionId, SessionKind, layout::CHUNK_BYTES,
 };
 
 use crate::common::*;
@@ -208,6 +208,35 @@ fn an_empty_entry_removes_more_expired_keys() {
     assert_eq!(group.machine.expired_keys(), 8);
     group.idle(100);
     assert_eq!(group.machine.expired_keys(), 88);
+}
+
+/// A group in which 1,000 keys are about to expire.
+fn before_mass_expiry(mut group: Group) -> Group {
+    let keys = (0..1000).map(|key| command(&format!("SET {key} v PX 50")));
+    group.execute(Command::batch(keys.collect::<Vec<_>>()));
+    assert!(!group.machine.has_overdue_keys());
+    group.clock += 100;
+    group
+}
+
+#[test]
+fn the_log_sets_the_pace_of_expiry_for_one_entry() {
+    let mut group = before_mass_expiry(Group::new());
+    for (keys, total) in [(600, 600), (3, 603)] {
+        assert_eq!(group.apply_one(propose(Change::Expire { keys })), Outcome::Done);
+        assert_eq!((group.machine.expired_keys(), group.machine.has_overdue_keys()), (total, true));
+    }
+    group.idle(100);
+    assert_eq!(group.machine.expired_keys(), 603 + 256);
+    group.apply_one(propose(Change::Expire { keys: u32::MAX }));
+    assert_eq!((group.machine.expired_keys(), group.machine.has_overdue_keys()), (1000, false));
+}
+
+#[test]
+fn a_frozen_level_keeps_its_pace_of_expiry() {
+    let mut group = before_mass_expiry(Group::at_level(FeatureLevel::THIRD));
+    assert_eq!(group.apply_one(propose(Change::Expire { keys: 600 })), refused(Refusal::NotUpgraded));
+    assert_eq!(group.machine.expired_keys(), 25);
 }
 
 #[test]

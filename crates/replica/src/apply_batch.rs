@@ -47,5 +47,5 @@ impl ApplyBatch {
 /// A membership takes effect only once it's applied. And cleanup is far more work than its entry's
 /// size suggests, so it would pile up in front of the next read.
 fn is_urgent(entry: &Entry) -> bool {
-    entry.is_membership() || entry.data.is_empty()
+    entry.is_membership() || entry.is_cleanup()
 }

@@ -11,7 +11,7 @@ pub(crate) const INTERVAL_MS: u64 = 25;
 
 /// Maximum pause in milliseconds. The cap matters because an entry's duration may include waiting
 /// for a disk or a quorum.
-const PAUSE_MS_MAX: u64 = 1_000;
+pub(crate) const PAUSE_MS_MAX: u64 = 1_000;
 
 /// Decides when the next empty entry is due.
 ///

@@ -86,6 +86,7 @@ fn change_level(change: &Change) -> FeatureLevel {
             UserChange::Delete { names: _ } => FeatureLevel::FIRST,
         },
         Change::Check(_) => FeatureLevel::SECOND,
+        Change::Expire { keys: _ } => FeatureLevel::first_with(|rules| rules.paced_expiry),
     }
 }
 

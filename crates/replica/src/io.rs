@@ -242,6 +242,8 @@ pub enum Input {
         /// ([`Machine::next_work`](pontoon_kv::Machine::next_work)). Data is removed only when an
         /// entry is applied, so an idle leader then appends an empty entry.
         next_work: Option<ClusterTime>,
+        /// The value of [`Machine::has_overdue_keys`](pontoon_kv::Machine::has_overdue_keys).
+        has_overdue_keys: bool,
         /// The value of [`Machine::slow_steps`](pontoon_kv::Machine::slow_steps).
         slow_steps: u64,
     },

@@ -90,6 +90,7 @@
 //! | `clock` | the cluster clock |
 //! | `apply_batch` | committed entries that a follower without clients applies together |
 //! | `apply_lag` | how long committed entries wait to be applied |
+//! | `empty_entries`, `expiry_pace` | when a leader appends entries that remove data |
 //! | `commit_notifier` | notifies members of a commit at once if their clients wait for it |
 //! | `disk_space` | whether the cluster has disk space for more data |
 //! | `standby` | the lag of a standby, and the pauses between its snapshots |
@@ -112,6 +113,7 @@ mod config;
 mod convert;
 mod disk_space;
 mod empty_entries;
+mod expiry_pace;
 mod gate;
 pub mod gossip;
 mod gossiper;

@@ -2,6 +2,7 @@
 
 mod batching;
 mod bootstrap;
+mod cleanup;
 mod consistency;
 mod flow_control;
 mod gossip;
@@ -36,6 +37,7 @@ use crate::{
     commit_notifier::CommitNotifier,
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
+    expiry_pace::ExpiryPace,
     health::{LAG_ELECTIONS, Monitor},
     io::{Answer, Input, Output, Read, Ticket},
     leadership::{Leadership, SLOW_VOTE_FACTOR},
@@ -82,6 +84,7 @@ pub struct Replica {
     apply_batch: ApplyBatch,
     apply_lag: ApplyLag,
     empty_entries: EmptyEntries,
+    expiry_pace: ExpiryPace,
 
     members: Arc<Members>,
     /// The membership that raft-rs uses now, for elections and majorities.
@@ -125,6 +128,7 @@ impl Replica {
             apply_batch: ApplyBatch::default(),
             apply_lag: ApplyLag::default(),
             empty_entries: EmptyEntries::default(),
+            expiry_pace: ExpiryPace::default(),
             disk_space: ClusterSpace::default(),
             read_index: ReadIndex::default(),
             undecided_reads: BTreeMap::new(),
@@ -168,10 +172,11 @@ impl Replica {
             Input::ClientLeft(ticket) => self.requests.set_needs_outcome(ticket, false),
             Input::Persisted(number) => self.on_persisted(number),
             Input::CostlyFailures(failures) => self.requests.on_costly_failures(failures, self.now),
-            Input::Applied { index, outcomes, next_work, slow_steps } => {
+            Input::Applied { index, outcomes, next_work, has_overdue_keys, slow_steps } => {
                 self.on_applied(index, outcomes);
                 self.requests.set_slow_steps(slow_steps);
                 self.empty_entries.on_applied(index, next_work, self.clock.uptime_ms());
+                self.expiry_pace.on_applied(index, has_overdue_keys);
             }
             Input::ReadsBegun(reads) => self.read_index.reads.begin(reads),
             Input::ReadsDone(answers) => self.answers.extend(self.read_index.reads.finish(answers)),

@@ -121,6 +121,12 @@ fn a_member_that_lags_in_applying_accepts_no_requests() {
     leader.pass(2);
     assert_eq!(leader.client(3, "INCR n"), ["3: not executed (Busy(ApplyLag))"]);
     let index = Index(leader.replica.status().last.0);
-    leader.step(Input::Applied { index, outcomes: Vec::new(), next_work: None, slow_steps: 0 });
+    leader.step(Input::Applied {
+        index,
+        outcomes: Vec::new(),
+        next_work: None,
+        has_overdue_keys: false,
+        slow_steps: 0,
+    });
     assert_ne!(leader.client(4, "INCR n"), ["4: not executed (Busy(ApplyLag))"]);
 }

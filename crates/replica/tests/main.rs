@@ -5,6 +5,7 @@ mod batching;
 mod bootstrap;
 mod bounds;
 mod disk;
+mod expiry;
 mod flow_control;
 mod gate;
 mod health;

@@ -44,7 +44,13 @@ fn a_change_from_before_a_snapshot_is_not_applied_after_it() {
             follower.step(Input::SnapshotReceived(snapshot));
         }
         let next_work = follower.machine.next_work();
-        follower.step(Input::Applied { index: status.last, outcomes: Vec::new(), next_work, slow_steps: 0 });
+        follower.step(Input::Applied {
+            index: status.last,
+            outcomes: Vec::new(),
+            next_work,
+            has_overdue_keys: false,
+            slow_steps: 0,
+        });
         assert_eq!(*follower.replica.status().membership, newer, "in one batch: {is_same_batch}");
     }
 }

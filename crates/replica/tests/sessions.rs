@@ -148,7 +148,13 @@ fn a_gap_in_another_servers_session_reaches_no_client() {
     leader.request(1, once(session, seq, command("INCR n")));
     let gap = (WaitKey::Server(session, Seq(seq)), Outcome::Refused(Refusal::Gap { attempt: 0 }));
     assert_eq!(
-        leader.step(Input::Applied { index: Index(0), outcomes: vec![gap], next_work: None, slow_steps: 0 }),
+        leader.step(Input::Applied {
+            index: Index(0),
+            outcomes: vec![gap],
+            next_work: None,
+            has_overdue_keys: false,
+            slow_steps: 0
+        }),
         NOTHING
     );
 }

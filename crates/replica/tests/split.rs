@@ -79,7 +79,13 @@ impl Server {
         let outcomes = self.machine.apply(entries).unwrap();
         let index = self.machine.applied().index;
         self.replica.step(Input::Members(self.machine.members().clone()));
-        self.replica.step(Input::Applied { index, outcomes, next_work: self.next_work, slow_steps: 0 });
+        self.replica.step(Input::Applied {
+            index,
+            outcomes,
+            next_work: self.next_work,
+            has_overdue_keys: false,
+            slow_steps: 0,
+        });
     }
 
     fn slots(&self) -> String {

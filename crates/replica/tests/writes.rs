@@ -186,7 +186,13 @@ fn a_leader_pauses_for_as_long_as_an_empty_entry_took() {
     leader.applies_nothing = true;
     let finish = |leader: &mut Script| {
         let (index, next_work) = (leader.replica.status().last, Some(ClusterTime(0)));
-        leader.step(Input::Applied { index, outcomes: Vec::new(), next_work, slow_steps: 0 });
+        leader.step(Input::Applied {
+            index,
+            outcomes: Vec::new(),
+            next_work,
+            has_overdue_keys: false,
+            slow_steps: 0,
+        });
     };
     finish(&mut leader);
     leader.pass(1);

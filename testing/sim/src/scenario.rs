@@ -302,6 +302,7 @@ fn draw_config(usual: Config, rng: &mut Rng) -> Config {
     (config.limits.session_ttl_ms, config.limits.sessions_max) =
         *rng.pick(&[(2_000, 16), (10_000, 40), (10_000, 100_000), (300_000, 100_000)]);
     config.limits.reply_bytes_max = *rng.pick(&[0, 64 << 20]);
-    config.limits.chunks_freed_max = *rng.pick(&[100, 4096]);
+    // This also sets the pace of expiry.
+    config.limits.chunks_freed_max = *rng.pick(&[40, 100, 500, 4096]);
     config
 }

@@ -158,10 +158,22 @@ impl Run {
                 let change = Command::parse(command.database(), &self.generator.index_command()).unwrap();
                 assert!(!reports_bug(&self.write(&change)), "{change:?}");
             }
+            if self.machine.has_overdue_keys() && self.generator.rng.chance(0.3) {
+                self.expire();
+            }
             let splits = self.generator.shape.splits;
             if splits > 0.0 && self.splits < SPLITS_MAX && self.generator.rng.chance(splits) {
                 self.split(command.slot_with(&self.model.pins));
             }
+        }
+    }
+
+    /// Removes overdue keys at a random pace, as a leader may.
+    fn expire(&mut self) {
+        let keys = *self.generator.rng.pick(&[0, 1, 2, 10, u32::MAX]);
+        if self.machine.limits().level.rules().paced_expiry {
+            let outcome = self.apply(&[Proposal::Admin { call: CALL, change: Change::Expire { keys } }]);
+            assert_eq!(outcome, Some(Outcome::Done));
         }
     }
 

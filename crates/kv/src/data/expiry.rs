@@ -48,6 +48,8 @@ const ENTRY_KEYS_MAX: u64 = 256;
 /// The number of keys that an entry may examine, `elapsed_ms` after the previous entry. An empty
 /// entry gets more, because it delays only requests that arrive while it runs. An entry with writes
 /// gets no minimum share, or frequent writes would speed up the reaper until it starved them.
+///
+/// A leader works off a backlog faster with [`Change::Expire`](crate::Change::Expire).
 pub(crate) fn share(elapsed_ms: u64, is_empty: bool, limits: &Limits) -> u64 {
     let raised = u64::from(limits.chunks_freed_max.div_ceil(Limits::DEFAULT.chunks_freed_max));
     let records = reaper::share(elapsed_ms, limits).min(raised * ENTRY_KEYS_MAX);

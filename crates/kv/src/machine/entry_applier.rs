@@ -140,7 +140,10 @@ impl EntryApplier<'_, '_> {
             None => self.payload(entry, later, outcomes)?,
         }
         let share = reaper::share(elapsed_ms, &self.members.limits);
-        let keys_max = expiry::share(elapsed_ms, entry.data.is_empty(), &self.members.limits);
+        let keys_max = match self.state.cleanup.expiry_pace.take() {
+            Some(keys) => keys.into(),
+            None => expiry::share(elapsed_ms, entry.data.is_empty(), &self.members.limits),
+        };
         // The child of a split would report the same keys as expired again.
         if self.members.cut().is_none() {
             *self.expired_keys += self.expiry.reap(self.state, keys_max, elapsed_ms)?;

@@ -14,6 +14,9 @@ use crate::{
     exec::acl::{UserChange, UserId},
 };
 
+/// No entry with only a [`Change::Expire`] is longer than this.
+const EXPIRE_BYTES_MAX: usize = 28;
+
 /// A Raft log entry, in the form shared by the consensus core, storage and the network.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Entry {
@@ -32,6 +35,15 @@ impl Entry {
     /// Whether this entry changes the membership.
     pub fn is_membership(&self) -> bool {
         ConfState::is_payload(&self.data)
+    }
+
+    /// Whether this entry exists only to remove data: it's empty, or a [`Change::Expire`].
+    pub fn is_cleanup(&self) -> bool {
+        self.data.is_empty()
+            || self.data.len() <= EXPIRE_BYTES_MAX
+                && Proposals::decode(self.data.clone()).is_ok_and(|proposals| {
+                    matches!(proposals[..], [Proposal::Admin { change: Change::Expire { .. }, .. }])
+                })
     }
 
     /// The new membership, if this entry changes it.
@@ -251,6 +263,12 @@ pub enum Change {
     Rejoin,
     /// Advances the members' [consistency] check. Needs feature level 2.
     Check(consistency::Step),
+    /// Sets the pace of expiry for its own entry. The leader decides when to propose this, and with
+    /// how many keys, so that policy isn't part of any feature level. Needs feature level 4.
+    Expire {
+        /// The number of overdue keys that the entry examines, instead of its usual share.
+        keys: u32,
+    },
 }
 
 impl Change {

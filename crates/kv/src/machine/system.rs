@@ -195,6 +195,11 @@ pub(crate) fn change(
         Change::Adopt { version, copy } => metadata::adopt(*version, copy, members, users, state)?,
         Change::Rejoin => Arc::make_mut(members).rejoin(state)?,
         Change::Check(step) => Arc::make_mut(members).check(step, &applied.conf_state, state),
+        Change::Expire { keys } if members.limits.level.rules().paced_expiry => {
+            state.cleanup.expiry_pace = Some(*keys);
+            Outcome::Done
+        }
+        Change::Expire { .. } => Outcome::Refused(Refusal::NotUpgraded),
     })
 }
 

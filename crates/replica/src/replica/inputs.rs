@@ -25,7 +25,7 @@ impl Replica {
         self.apply_lag.on_tick(self.now, committed, self.applied);
         self.check_health();
         self.leave_again();
-        self.append_empty_entry();
+        self.tick_cleanup();
         self.check_members();
         self.check_standbys();
         self.tick_split();

@@ -6,7 +6,7 @@ use raft::eraftpb;
 
 use super::{Replica, withdrawals::is_report};
 use crate::{
-    Message, MessageKind, Overload, convert, empty_entries,
+    Message, MessageKind, Overload, convert,
     io::{Answer, NotExecuted, Outage, Read, Request, Sender, Ticket},
     requests::Eligible,
 };
@@ -176,7 +176,9 @@ impl Replica {
             return;
         }
         self.propose_split_step();
+        let before = self.last_index();
         while !self.is_throttled() && self.propose_batch() {}
+        self.append_expiry_slice(before);
     }
 
     /// Whether the log has entries that are neither durable here nor committed.
@@ -251,19 +253,6 @@ impl Replica {
         if !self.new_server.has_left() {
             self.apply_memberships();
             self.advance_applied();
-        }
-    }
-
-    /// On a leader, appends an [empty entry](empty_entries) if one is due at this tick.
-    pub(super) fn append_empty_entry(&mut self) {
-        let last = Index(self.raft.raft.raft_log.last_index());
-        let uptime_ms = self.clock.uptime_ms();
-        let is_turn = self.now.is_multiple_of((empty_entries::INTERVAL_MS / self.config.tick_ms).max(1));
-        // Under a quota, the log may be at rest although proposals wait.
-        let is_idle = self.leads() && self.applied == last && !self.is_throttled();
-        let appends = is_turn && is_idle && self.empty_entries.is_due(self.clock.now(), uptime_ms);
-        if appends && self.hand_to_raft(vec![eraftpb::Entry::default()]) {
-            self.empty_entries.on_appended(Index(last.0 + 1), uptime_ms);
         }
     }
 

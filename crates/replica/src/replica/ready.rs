@@ -28,6 +28,7 @@ impl Replica {
         }
         if changed && self.leads() {
             self.begin_clock();
+            self.expiry_pace.on_leading();
             self.raise_initial_level();
             self.membership_changes.on_leading(self.now);
         }
@@ -116,7 +117,8 @@ impl Replica {
         if let Some(released) = self.writes.hold(number, withheld, has_write) {
             self.release(released);
         }
-        if !committed.is_empty() {
+        if let Some(last) = committed.last() {
+            self.expiry_pace.on_committed(last.index);
             self.apply(committed);
         }
     }

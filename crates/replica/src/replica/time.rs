@@ -20,6 +20,7 @@ impl Replica {
 
     pub(super) fn on_clock(&mut self, unix_ms: u64, uptime_us: u64) {
         self.monitor.on_clock(uptime_us);
+        self.expiry_pace.on_clock(uptime_us);
         self.read_index.reads.on_clock(uptime_us);
         let elapsed_ms = self.clock.on_clocks(unix_ms, uptime_us / 1_000);
         if !self.leads() {

@@ -321,6 +321,17 @@ impl Script {
         self.step(Input::Message(Message { index: before, log_term, entries, commit, ..append }))
     }
 
+    /// Returns an entry of n1's log.
+    pub fn entry(&self, index: u64) -> &Entry {
+        self.log.iter().find(|entry| entry.index.0 == self.first + index).expect("n1 has written it")
+    }
+
+    /// Advances the clock between two ticks.
+    pub fn wait(&mut self, ms: u64) -> Vec<String> {
+        self.clock_ms += ms;
+        self.step(Input::Clock { unix_ms: self.clock_ms, uptime_us: 1_000 * self.clock_ms })
+    }
+
     /// Returns n1's latest message of this kind.
     pub fn latest(&self, kind: MessageKind) -> Message {
         self.sent.iter().rfind(|message| message.kind == kind).expect("n1 has sent one").clone()
@@ -464,7 +475,8 @@ impl Script {
             let (index, next_work) = (self.machine.applied().index, self.machine.next_work());
             let slow_steps = self.machine.slow_steps();
             self.replica.step(Input::CostlyFailures(self.machine.costly_failures().to_vec()));
-            self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
+            let has_overdue_keys = self.machine.has_overdue_keys();
+            self.replica.step(Input::Applied { index, outcomes, next_work, has_overdue_keys, slow_steps });
             entries = &entries[entries.partition_point(|entry| entry.index <= index)..];
         }
     }

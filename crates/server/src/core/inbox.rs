@@ -47,6 +47,8 @@ pub enum Event {
         /// When the state machine will next have data to remove, for which the leader must append
         /// an entry. `None` if no such work is scheduled.
         next_work: Option<ClusterTime>,
+        /// Whether expired keys are waiting to be removed.
+        has_overdue_keys: bool,
         /// Total steps spent on slow writes in the entries applied so far.
         slow_steps: u64,
         /// The work of each of this server's writes.

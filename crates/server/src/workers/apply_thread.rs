@@ -164,6 +164,7 @@ impl Applier {
                 index,
                 outcomes,
                 next_work,
+                has_overdue_keys: self.machine.has_overdue_keys(),
                 slow_steps,
                 costs,
                 step_ns,

@@ -167,12 +167,27 @@ impl Core {
                 self.replica.step(Input::Gossip(gossip));
             }
             Event::Send(messages) => self.send(messages),
-            Event::Applied { index, outcomes, next_work, slow_steps, costs, step_ns, bytes } => {
+            Event::Applied {
+                index,
+                outcomes,
+                next_work,
+                has_overdue_keys,
+                slow_steps,
+                costs,
+                step_ns,
+                bytes,
+            } => {
                 self.charge_writes(&costs, step_ns);
                 self.outcome_bytes += bytes;
                 // A connection may get its answer before this iteration ends.
                 self.handle.metrics().trace.update(|position| position.applied = index.0);
-                self.replica.step(Input::Applied { index, outcomes, next_work, slow_steps });
+                self.replica.step(Input::Applied {
+                    index,
+                    outcomes,
+                    next_work,
+                    has_overdue_keys,
+                    slow_steps,
+                });
             }
             Event::ReadsDone(answers, in_transit) => {
                 self.read_replies.extend(in_transit);

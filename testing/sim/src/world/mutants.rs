@@ -87,7 +87,13 @@ impl World {
                 let index = entries.last().expect("a batch has entries").index;
                 self.input(
                     server,
-                    Input::Applied { index, outcomes: Vec::new(), next_work: None, slow_steps: 0 },
+                    Input::Applied {
+                        index,
+                        outcomes: Vec::new(),
+                        next_work: None,
+                        has_overdue_keys: false,
+                        slow_steps: 0,
+                    },
                 );
             }
             Output::InstallSnapshot(meta) if planted(Mutant::LogResetBeforeInstall) => {

@@ -91,6 +91,9 @@ impl World {
                 ProcessEvent::Write
             }
             Output::Apply(mut entries) => {
+                if entries.iter().any(|entry| entry.is_cleanup() && !entry.data.is_empty()) {
+                    self.counts.add("batches with a slice of expiry", 1);
+                }
                 self.misread(server, &mut entries);
                 self.nodes[server].running().notifier.subscribers.on_committed(&entries);
                 return self.add_job(server, Job::Apply(entries));
@@ -234,6 +237,7 @@ impl World {
             process.jobs.push_front(Job::Apply(entries));
         }
         let (next_work, slow_steps) = (process.machine.next_work(), process.machine.slow_steps());
+        let has_overdue_keys = process.machine.has_overdue_keys();
         let took_us = (process.machine.steps() - steps_before) * self.setup.step_ns / 1_000;
         let failures = process.machine.costly_failures().to_vec();
         let shard = members.slots.shard();
@@ -250,8 +254,8 @@ impl World {
         // A child continues its parent's time as it was at the split's `Commit`.
         self.set_members(server, members);
         self.history.on_clock(shard, clock.0);
-        let inputs =
-            vec![Input::CostlyFailures(failures), Input::Applied { index, outcomes, next_work, slow_steps }];
+        let applied = Input::Applied { index, outcomes, next_work, has_overdue_keys, slow_steps };
+        let inputs = vec![Input::CostlyFailures(failures), applied];
         if took_us > 0
             && let Some(process) = &mut self.nodes[server].process
         {

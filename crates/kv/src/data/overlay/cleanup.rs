@@ -16,6 +16,8 @@ pub(crate) struct Cleanup {
     chunks_created: u64,
     expiries_set: u64,
     wakes_ms: Vec<(Database, u64)>,
+    /// The number of keys in the entry's [`Change::Expire`](crate::Change::Expire), if it has one.
+    pub(crate) expiry_pace: Option<u32>,
 }
 
 /// A point to which a [`Cleanup`] can be rolled back.

@@ -189,6 +189,10 @@ impl Encoding for Change {
                 out.push(48);
                 step.write(out);
             }
+            Change::Expire { keys } => {
+                out.push(56);
+                put_varint(out, u64::from(*keys));
+            }
         }
     }
 
@@ -226,6 +230,7 @@ impl Encoding for Change {
                 slot: if from.bool("is pinned")? { Some(Slot::read(from)?) } else { None },
             },
             48 => Change::Check(Encoding::read(from)?),
+            56 => Change::Expire { keys: from.varint_u32()? },
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }

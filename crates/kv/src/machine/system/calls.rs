@@ -67,8 +67,8 @@ fn can_undo_others(change: &Change) -> bool {
         | Change::RecordBackup { .. }
         | Change::RecordArchive(_)
         | Change::RecordShard(_) => false,
-        // A leader never repeats it.
-        Change::SetClock(_) => false,
+        // A leader never repeats these.
+        Change::SetClock(_) | Change::Expire { .. } => false,
     }
 }
 

@@ -41,6 +41,7 @@ const LEVEL_1: Rules = Rules {
     empty_categories: false,
     records_overdue_keys: false,
     reserves_expiry_stream: false,
+    paced_expiry: false,
     enforces_index_limits: false,
     scorers: false,
     rereads_all_pending: false,
@@ -85,6 +86,7 @@ const LEVEL_4: Rules = Rules {
     empty_categories: true,
     records_overdue_keys: true,
     reserves_expiry_stream: true,
+    paced_expiry: true,
     enforces_index_limits: true,
     scorers: true,
     rereads_all_pending: true,
@@ -145,6 +147,8 @@ pub struct Rules {
     pub records_overdue_keys: bool,
     /// Whether `__expired__` can only be a stream while its database has `dbN-record-expired`.
     pub reserves_expiry_stream: bool,
+    /// Whether the leader can choose how many expired keys an entry removes.
+    pub paced_expiry: bool,
     /// Whether a write is refused if it takes a document past a limit of an index, and a schema if
     /// a path may select several vectors. Otherwise, such documents are left out of the index.
     pub enforces_index_limits: bool,
