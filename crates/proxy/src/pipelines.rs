@@ -243,6 +243,7 @@ impl Pipelines {
         self.is_needed = false;
         self.has_new_writes = false;
         for pipeline in &mut self.all {
+            router.on_activity(now);
             pipeline.advance(&mut self.clients, &self.limits, &mut Env { now, router });
         }
         self.all.retain(|pipeline| pipeline.closed_at().is_none_or(|at| now < at + self.limits.pause));

@@ -124,6 +124,7 @@ impl Relay {
 
     /// Processes the bytes that have arrived, and fills the buffers for the client and the servers.
     pub fn advance(&mut self, now: Duration, router: &mut Router) {
+        router.on_activity(now);
         let env = &mut Env { now, router };
 
         // 1. Replies come first, because they make room for requests and update the context that

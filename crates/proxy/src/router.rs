@@ -87,6 +87,10 @@ pub struct Router {
     pub(crate) splits_commands: bool,
     pub(crate) counts: Counts,
     tick_at: Duration,
+    /// Until this time, a relay has been at work too recently for the router to skip ticks.
+    busy_until: Duration,
+    /// The router skips the ticks before this time, because it only has heartbeats to send.
+    idle_until: Duration,
 }
 
 /// The relays that must [advance](crate::Relay::advance).
@@ -135,6 +139,8 @@ impl Router {
             splits_commands: false,
             counts: Counts::default(),
             tick_at: Duration::ZERO,
+            busy_until: Duration::ZERO,
+            idle_until: Duration::ZERO,
         }
     }
 
@@ -186,6 +192,9 @@ impl Router {
             }
         }
         self.recover();
+        let is_idle = self.busy_until <= now && self.moved_requeues.is_empty() && !self.is_needed();
+        let idle_until = self.shards().map(|shard| shard.idle_until).min();
+        self.idle_until = idle_until.filter(|_| is_idle).unwrap_or_default();
         if self.shards().all(Shard::is_closed) {
             let last = self.others.values_mut().next_back().unwrap_or(&mut self.lowest);
             last.pool.push_output(Output::Closed);
@@ -199,7 +208,8 @@ impl Router {
 
     /// Returns the time of the next [`Input::Tick`], which may have passed.
     pub fn wake_at(&self) -> Duration {
-        self.shards().filter_map(|shard| shard.pool.wake_at()).fold(self.tick_at, Duration::min)
+        let tick_at = self.tick_at.max(self.idle_until);
+        self.shards().filter_map(|shard| shard.pool.wake_at()).fold(tick_at, Duration::min)
     }
 
     /// Whether a relay has requested an immediate step.
@@ -279,6 +289,16 @@ impl Router {
     /// Asks for a step, as when a relay has begun to wait for a session.
     pub(crate) fn ask_for_step(&mut self) {
         self.tick_at = Duration::ZERO;
+        self.idle_until = Duration::ZERO;
+    }
+
+    /// Keeps the router ticking, because a relay or a pipeline may leave work for the next tick.
+    #[inline]
+    pub(crate) fn on_activity(&mut self, now: Duration) {
+        self.busy_until = now + HEARTBEAT_INTERVAL;
+        if !self.idle_until.is_zero() {
+            self.ask_for_step();
+        }
     }
 
     /// Keeps shard 0's servers informed, for the doctor. Call this regularly.

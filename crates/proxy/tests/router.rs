@@ -215,3 +215,21 @@ fn a_proxy_reports_when_it_would_be_unable_to_fail_over() {
     script.pass(2_000);
     assert_eq!(script.send(1, "PROXY WARNINGS"), ["1 < *0"]);
 }
+
+#[test]
+fn an_idle_router_sleeps_until_its_next_heartbeat() {
+    let longest_sleep_ms = |script: &mut Script, steps: u64| {
+        let sleep_ms = |_| {
+            script.pass(1);
+            script.router.wake_at().saturating_sub(script.now).as_millis()
+        };
+        (0..steps).map(sleep_ms).max().expect("time has passed")
+    };
+    let mut script = started(&["a:1", "b:1", "c:1"]);
+    assert!((75..=100).contains(&longest_sleep_ms(&mut script, 200)));
+    script.connect(1);
+    assert!(longest_sleep_ms(&mut script, 2) <= 25, "a relay may have left work");
+    script.set(&["a"], Server::Silent);
+    script.pass(100);
+    assert!(longest_sleep_ms(&mut script, 20) <= 25, "a heartbeat is in flight");
+}

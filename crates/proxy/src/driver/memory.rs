@@ -19,7 +19,7 @@ use std::{
 
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_net::memory::{Holding, Pool, REVIEW_INTERVAL, SHARE_BYTES_MIN};
-use tokio::time::sleep;
+use tokio::{sync::Notify, time::sleep};
 
 use crate::Relay;
 
@@ -31,6 +31,8 @@ const POOL_DIVISOR: usize = 2;
 
 pub(super) struct Memory {
     replies: RefCell<Pool>,
+    /// Notified while clients are waiting for room in `replies`.
+    shortage: Notify,
     bytes_max: usize,
     /// The sum over `clients`.
     bytes: Cell<usize>,
@@ -92,6 +94,7 @@ impl Memory {
         replies.set_capacity(bytes_max / POOL_DIVISOR);
         Memory {
             replies: RefCell::new(replies),
+            shortage: Notify::new(),
             bytes_max,
             bytes: Cell::new(0),
             clients: RefCell::default(),
@@ -121,6 +124,7 @@ impl Memory {
     /// Keeps evicting the clients that hold up others by not reading, and never returns.
     pub(super) async fn review(&self) {
         loop {
+            self.shortage.notified().await;
             sleep(REVIEW_INTERVAL).await;
             if self.replies.borrow().waiting() > 0 {
                 let review = self.with_pool(|pool, now| pool.review(now));
@@ -137,6 +141,9 @@ impl Memory {
         let result = work(&mut pool, now);
         while let Some(number) = pool.admit(now) {
             self.wake(number);
+        }
+        if pool.waiting() > 0 {
+            self.shortage.notify_one();
         }
         result
     }

@@ -91,6 +91,8 @@ pub(crate) struct Shard {
     long_write_until: Duration,
     availability: Availability,
     request_timeout: Option<Duration>,
+    /// The time of the next heartbeat, or zero if the shard needs ticks until then.
+    pub(super) idle_until: Duration,
     pub(super) wakes_all: bool,
     is_closing: bool,
 }
@@ -148,6 +150,7 @@ impl Shard {
             long_write_until: Duration::ZERO,
             availability: Availability::Up,
             request_timeout,
+            idle_until: Duration::ZERO,
             wakes_all: false,
             is_closing: false,
         }
@@ -173,6 +176,7 @@ impl Shard {
             }
         }
         self.probes.retain(|connection, _| self.pool.is_ready(*connection));
+        self.idle_until = Duration::ZERO;
         if !self.is_closing {
             self.pool.maintain();
             self.review_routes(now, shared.counts);
@@ -282,6 +286,7 @@ impl Shard {
         let visitor = || Announcement { name: proxy_name.to_string(), is_route: false };
         self.pool.visit_new_servers(|| WireRequest::Plain(visitor().into_ping(false).into()));
         let mut due = Vec::new();
+        let mut idle_until = now + HEARTBEAT_INTERVAL;
         for (connection, endpoint) in self.pool.usable() {
             let is_used = self.routes.iter().any(|route| route.endpoint == *endpoint);
             let probe = self.probes.entry(connection).or_default();
@@ -296,6 +301,10 @@ impl Shard {
                 let announcement = Announcement { name: proxy_name.to_string(), is_route };
                 due.push((connection, announcement.into_ping(probe.is_padded())));
             }
+            idle_until = idle_until.min(probe.next_heartbeat_at(interval).unwrap_or_default());
+        }
+        if !is_evaluating {
+            self.idle_until = idle_until;
         }
         for (connection, words) in due {
             self.pool.send(connection, Purpose::Heartbeat, WireRequest::Plain(words.into()));

@@ -66,17 +66,22 @@ pub(super) struct Served {
 impl Probe {
     /// Returns whether a heartbeat is due, and counts it as sent.
     pub(super) fn begin_heartbeat(&mut self, now: Duration, interval: Duration) -> bool {
-        let is_due = match self.heartbeat {
-            Heartbeat::None => true,
-            Heartbeat::InFlight(_) => false,
-            Heartbeat::Answered(sent_at) => sent_at + interval <= now,
-        };
+        let is_due = self.next_heartbeat_at(interval).is_some_and(|at| at <= now);
         if is_due {
             self.heartbeat = Heartbeat::InFlight(now);
             self.heartbeats += 1;
             self.timed_from = (self.calls == 0).then_some(now);
         }
         is_due
+    }
+
+    /// Returns when the next heartbeat is due, or `None` while one is in flight.
+    pub(super) fn next_heartbeat_at(&self, interval: Duration) -> Option<Duration> {
+        match self.heartbeat {
+            Heartbeat::None => Some(Duration::ZERO),
+            Heartbeat::InFlight(_) => None,
+            Heartbeat::Answered(sent_at) => Some(sent_at + interval),
+        }
     }
 
     /// Whether there are too few samples yet to tell which zone the server is in.
