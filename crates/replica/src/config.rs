@@ -24,7 +24,7 @@ pub struct Config {
     pub seed: u64,
     /// The time between two ticks, in milliseconds.
     pub tick_ms: u64,
-    /// The leader's heartbeat interval, which must be shorter than `election_ticks`.
+    /// A busy leader's heartbeat interval, which must be shorter than `election_ticks`.
     pub heartbeat_ticks: u32,
     /// The minimum election timeout. Actual timeouts are random, up to twice as long.
     pub election_ticks: u32,

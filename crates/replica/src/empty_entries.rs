@@ -43,7 +43,11 @@ impl EmptyEntries {
 
     /// Whether an idle leader should append an empty entry.
     pub(crate) fn is_due(&self, now: ClusterTime, uptime_ms: u64) -> bool {
-        self.next_work.is_some_and(|at| at <= now) && self.pause_end_ms <= uptime_ms
+        self.has_work_by(now) && self.pause_end_ms <= uptime_ms
+    }
+
+    pub(crate) fn has_work_by(&self, time: ClusterTime) -> bool {
+        self.next_work.is_some_and(|at| at <= time)
     }
 }
 

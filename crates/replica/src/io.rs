@@ -197,7 +197,8 @@ pub enum Input {
         /// Monotonic time in microseconds, from an arbitrary origin.
         uptime_us: u64,
     },
-    /// A tick of the driver's clock has passed ([`Config::tick_ms`](crate::Config)).
+    /// A tick of the driver's clock has passed ([`Config::tick_ms`](crate::Config)). Some ticks
+    /// [may be deferred](crate::Replica::deferrable_ticks).
     Tick,
     /// A message has arrived from another member.
     Message(Message),

@@ -6,6 +6,7 @@ mod cleanup;
 mod consistency;
 mod flow_control;
 mod gossip;
+mod idle;
 mod inputs;
 mod membership;
 mod monitoring;
@@ -55,6 +56,8 @@ pub struct Replica {
     raft: RawNode<LogWindow>,
     /// Ticks since the start.
     now: u64,
+    /// The tick of the latest input that an [idle] member doesn't get.
+    active_at: u64,
     clock: ClusterClock,
     leadership: Leadership,
     bootstrap_votes: BootstrapVotes,
@@ -122,6 +125,7 @@ impl Replica {
             config,
             raft,
             now: 0,
+            active_at: 0,
             clock: ClusterClock::new(clock),
             applied,
             requested_at: None,
@@ -159,6 +163,7 @@ impl Replica {
     /// Step all available inputs before you call `outputs`, so that they share one disk write, one
     /// message per follower and one [`Output::Apply`].
     pub fn step(&mut self, input: Input) {
+        self.note_activity(&input);
         match input {
             Input::Clock { unix_ms, uptime_us } => self.on_clock(unix_ms, uptime_us),
             Input::Tick => self.on_tick(),
@@ -371,7 +376,7 @@ fn raw_node(config: &Config, restored: Restored) -> RawNode<LogWindow> {
         id: config.node.0,
         election_tick: config.election_ticks as usize,
         max_election_tick: (SLOW_VOTE_FACTOR as usize + 1) * config.election_ticks as usize,
-        heartbeat_tick: config.heartbeat_ticks as usize,
+        heartbeat_tick: idle::idle_heartbeat_ticks(config) as usize,
         applied: restored.applied.index.0,
         max_size_per_msg: config.append_bytes_max,
         max_inflight_msgs: config.append_inflight_max,

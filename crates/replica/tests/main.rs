@@ -9,6 +9,7 @@ mod expiry;
 mod flow_control;
 mod gate;
 mod health;
+mod idle;
 mod membership;
 mod reads;
 mod reconciler;

@@ -17,9 +17,14 @@ fn some_seeds_pass() {
     {
         assert!(total.get(checked) >= scaled(min), "too few {checked}:\n{total}");
     }
-    for reached in
-        ["keys evicted", "evictions after a policy change", "writes to full databases", "recorded timers"]
-    {
+    for reached in [
+        "keys evicted",
+        "evictions after a policy change",
+        "writes to full databases",
+        "recorded timers",
+        "batches with a slice of expiry",
+        "deferred ticks",
+    ] {
         assert!(total.get(reached) > 0, "no {reached}:\n{total}");
     }
 }

@@ -112,6 +112,15 @@ impl Link {
         self.round_trips.finish_period();
     }
 
+    /// Whether probes and responses have been arriving on time, and report no stall.
+    pub(super) fn is_calm(&self, now: Now) -> bool {
+        self.vitals.as_ref().is_some_and(|(at, vitals)| {
+            now.is_within(1, at.tick) && !vitals.log.is_stalled && !vitals.state.is_stalled
+        }) && now.is_within(1, self.bytes_at)
+            && now.is_within(2 * PADDING_ELECTIONS, self.large_at)
+            && self.late_us.is_none()
+    }
+
     /// The peer's vitals, unless they are outdated.
     pub(super) fn peer_vitals(&self, now: Now) -> Option<&Vitals> {
         let (at, vitals) = self.vitals.as_ref()?;

@@ -14,6 +14,8 @@ use crate::{Config, Message, MessageKind};
 
 /// Probes of each link in one election timeout.
 const PROBES_PER_ELECTION: u64 = 4;
+/// Probes of each link in one election timeout, while the member is idle.
+const IDLE_PROBES_PER_ELECTION: u64 = 2;
 /// An idle log gets a probe after this many election timeouts.
 pub(super) const LOG_IDLE_ELECTIONS: u64 = 2;
 /// The log has stalled if it finishes no write for this many election timeouts.
@@ -55,6 +57,9 @@ pub(crate) struct Monitor {
     now: Now,
     election_ms: u64,
     links: BTreeMap<NodeId, Link>,
+    /// The tick of the latest round of probes, and the usual time between two rounds at that tick.
+    probed_at: u64,
+    round_ticks: u64,
     /// The number of the log's oldest unfinished write, or `None` while the log is idle.
     log_write: Option<u64>,
     /// The time at which `log_write` last changed.
@@ -97,7 +102,7 @@ impl Monitor {
     }
 
     /// Counts a tick. Returns whether a round of probes is due.
-    pub(crate) fn on_tick(&mut self) -> bool {
+    pub(crate) fn on_tick(&mut self, is_idle: bool, sends_heartbeats: bool) -> bool {
         self.now.tick += 1;
         let period_us = self.now.uptime_us - *self.period_since_us.get_or_insert(self.now.uptime_us);
         if period_us / 1_000 >= PERIOD_ELECTIONS * self.election_ms {
@@ -109,7 +114,29 @@ impl Monitor {
         // running.
         let tick = self.now.tick;
         let interval = self.probe_ticks();
-        tick % interval == tick / interval % interval
+        let is_due = match self.idle_ticks_until_probes() {
+            0 => true,
+            // An idle leader's probes share a wakeup with its heartbeats.
+            1 if is_idle => sends_heartbeats,
+            _ => !is_idle && tick % interval == tick / interval % interval,
+        };
+        if is_due {
+            self.probed_at = tick;
+            self.round_ticks = if is_idle { self.idle_probe_ticks() } else { interval };
+        }
+        is_due
+    }
+
+    pub(crate) fn idle_ticks_until_probes(&self) -> u64 {
+        (self.probed_at + self.idle_probe_ticks()).saturating_sub(self.now.tick)
+    }
+
+    /// Whether everything that this member measures is far from counting as stalled or late.
+    pub(crate) fn is_calm(&self) -> bool {
+        self.idle_probe_ticks() + self.probe_ticks() < self.now.election_ticks
+            && (self.log_write.is_none() || self.now.is_within(1, self.log_since.tick))
+            && self.state_delay_ticks() < self.now.election_ticks
+            && self.links.values().all(|link| link.is_calm(self.now))
     }
 
     fn finish_period(&mut self) {
@@ -125,6 +152,11 @@ impl Monitor {
 
     fn probe_ticks(&self) -> u64 {
         (self.now.election_ticks / PROBES_PER_ELECTION).max(1)
+    }
+
+    /// The extra tick makes each round use a different tick, as on a busy member.
+    fn idle_probe_ticks(&self) -> u64 {
+        self.now.election_ticks / IDLE_PROBES_PER_ELECTION + 1
     }
 
     pub(crate) fn on_request(&mut self) {
@@ -202,7 +234,7 @@ impl Monitor {
                 ..Message::new(MessageKind::Probe, self.own, peer)
             });
             // A peer whose probes don't arrive needs these vitals most.
-            if self.now.tick - link.reported_at > self.probe_ticks() + 1 {
+            if self.now.tick - link.reported_at > self.round_ticks + 1 {
                 out.push(self.respond(peer, Index(0), positions));
             }
         }

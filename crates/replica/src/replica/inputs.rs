@@ -15,15 +15,17 @@ use crate::{
 
 impl Replica {
     pub(super) fn on_tick(&mut self) {
+        let is_idle = self.is_idle();
         self.now += 1;
         if !self.is_installing_snapshot() && !self.would_lead_too_early() && !self.is_election_on_hold() {
             self.raft.tick();
+            self.send_extra_heartbeats(is_idle);
         }
         self.read_index.on_tick(&mut self.raft, self.now);
         let committed = self.new_server.pause().unwrap_or(Index(self.raft.raft.raft_log.committed));
         self.apply_batch.on_tick();
         self.apply_lag.on_tick(self.now, committed, self.applied);
-        self.check_health();
+        self.check_health(is_idle);
         self.leave_again();
         self.tick_cleanup();
         self.check_members();

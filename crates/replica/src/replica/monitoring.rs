@@ -66,8 +66,9 @@ impl Replica {
     }
 
     /// Sends a round of probes and reviews the leadership, if that's due at this tick.
-    pub(super) fn check_health(&mut self) {
-        if !self.monitor.on_tick() || self.new_server.has_left() {
+    pub(super) fn check_health(&mut self, is_idle: bool) {
+        let sends_heartbeats = self.leads() && self.raft.raft.heartbeat_elapsed() == 0;
+        if !self.monitor.on_tick(is_idle, sends_heartbeats) || self.new_server.has_left() {
             return;
         }
         let raft = &self.raft.raft;

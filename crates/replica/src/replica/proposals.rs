@@ -274,7 +274,7 @@ fn uses_metadata(request: &Request) -> bool {
 
 /// Whether the request depends on the data, instead of only waiting for this member to catch up. A
 /// read index does, because it begins a subscription.
-fn uses_data(request: &Request) -> bool {
+pub(super) fn uses_data(request: &Request) -> bool {
     matches!(request, Request::ReadIndex)
         || request.command().is_some_and(|command| *command != Command::barrier())
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use pontoon_kv::Lookups;
 use tokio::time::Instant;
 
-use crate::{core::CoreHandle, stats::command_counters::CommandTotals};
+use crate::{core::CoreHandle, net::time::next_period, stats::command_counters::CommandTotals};
 
 const RATE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -77,7 +77,7 @@ impl Statistics {
         let mut before = core.command_totals();
         let mut since = Instant::now();
         loop {
-            tokio::time::sleep(RATE_INTERVAL).await;
+            next_period(RATE_INTERVAL).await;
             let totals = core.command_totals();
             let now = Instant::now();
             let rate = |count: u64| count as f64 / now.duration_since(since).as_secs_f64();

@@ -24,6 +24,7 @@ use pontoon_kv::{ClusterTime, Command, Database, Limits, Members, Principal, Rea
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Overload, Request, Ticket};
 use pontoon_resp::cluster::Pins;
 use tokio::sync::{
+    Notify,
     mpsc::{Receiver, Sender, channel},
     watch,
 };
@@ -85,6 +86,7 @@ struct Shared {
     members: RwLock<Arc<Members>>,
     users: watch::Sender<Arc<Users>>,
     notice: watch::Sender<Notice>,
+    leader_news: Notify,
     /// The cluster's health, or `None` if this server isn't the leader.
     health: Mutex<Option<Health>>,
     is_disk_full: AtomicBool,
@@ -118,6 +120,7 @@ impl CoreHandle {
                 members: RwLock::default(),
                 users: watch::Sender::default(),
                 notice: watch::Sender::default(),
+                leader_news: Notify::new(),
                 health: Mutex::default(),
                 is_disk_full: AtomicBool::new(false),
                 notifier: Notifier::default(),
@@ -394,6 +397,12 @@ impl CoreHandle {
     /// Publishes the member records as of the last applied entry.
     pub fn publish_members(&self, members: Arc<Members>) {
         *self.shared.members.write() = members;
+        self.leader_news().notify_one();
+    }
+
+    /// Wakes one task when the leader or its member record may have changed.
+    pub(crate) fn leader_news(&self) -> &Notify {
+        &self.shared.leader_news
     }
 
     /// Changes the published status under its lock, so `change` must be quick.

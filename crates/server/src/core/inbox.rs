@@ -7,6 +7,7 @@
 //! SPAA 2010.)
 
 use std::{
+    mem,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering, fence},
@@ -108,9 +109,15 @@ pub struct Inbox {
 #[derive(Default)]
 struct Shared {
     /// `None` before [`Inbox::open`] and after [`Inbox::stop`].
-    core: Mutex<Option<Box<dyn CoreLoop>>>,
+    core: Mutex<Option<Open>>,
     core_thread: OnceLock<Thread>,
     is_stopping: AtomicBool,
+}
+
+struct Open {
+    core: Box<dyn CoreLoop>,
+    /// The time at which the core thread will wake up at the latest.
+    wake_at: Instant,
 }
 
 impl Inbox {
@@ -134,7 +141,7 @@ impl Inbox {
 
     /// Lets threads run the core loop from now on.
     pub(crate) fn open(&self, core: Box<dyn CoreLoop>) {
-        *self.shared.core.lock() = Some(core);
+        *self.shared.core.lock() = Some(Open { core, wake_at: Instant::now() });
     }
 
     /// Runs the core loop on the core thread, whenever an iteration is due or events are left.
@@ -143,8 +150,12 @@ impl Inbox {
     pub(crate) fn run_core_thread(&self, mut after_each: impl FnMut()) {
         self.shared.core_thread.set(thread::current()).expect("there is one core thread");
         loop {
-            let next =
-                self.shared.core.lock().as_mut().expect("the inbox is open").run_once(CORE_THREAD_EVENTS_MAX);
+            let next = {
+                let mut open = self.shared.core.lock();
+                let Open { core, wake_at } = open.as_mut().expect("the inbox is open");
+                *wake_at = core.run_once(CORE_THREAD_EVENTS_MAX);
+                *wake_at
+            };
             after_each();
             fence(Ordering::SeqCst);
             if self.shared.is_stopping.load(Ordering::SeqCst) {
@@ -167,13 +178,15 @@ impl Inbox {
         if self.queue.is_empty() {
             return;
         }
-        let Some(mut core) = self.shared.core.try_lock() else { return };
-        if let Some(core) = &mut *core {
-            core.run_once(NETWORK_THREAD_EVENTS_MAX);
-        }
-        drop(core);
+        let Some(mut open) = self.shared.core.try_lock() else { return };
+        // The events may have ended an idle period, through which the core thread meant to sleep.
+        let would_oversleep = open.as_mut().is_some_and(|Open { core, wake_at }| {
+            let next = core.run_once(NETWORK_THREAD_EVENTS_MAX);
+            mem::replace(wake_at, next.min(*wake_at)) > next
+        });
+        drop(open);
         fence(Ordering::SeqCst);
-        if !self.queue.is_empty() {
+        if would_oversleep || !self.queue.is_empty() {
             self.wake_core_thread();
         }
     }
@@ -282,6 +295,37 @@ mod tests {
         for _ in events {
             taken.recv_timeout(TIMEOUT).expect("every event is taken");
         }
+        inbox.stop();
+        core_thread.join().expect("no panic");
+    }
+
+    /// Reports each iteration, and needs another one only after an event.
+    struct Sleeper {
+        events: Receiver<Event>,
+        iterations: mpsc::Sender<(ThreadId, bool)>,
+    }
+
+    impl CoreLoop for Sleeper {
+        fn run_once(&mut self, _: usize) -> Instant {
+            let has_event = self.events.try_recv().is_ok();
+            self.iterations.send((thread::current().id(), has_event)).expect("the test listens");
+            Instant::now() + if has_event { Duration::ZERO } else { 2 * TIMEOUT }
+        }
+    }
+
+    #[test]
+    fn the_core_thread_wakes_up_when_an_event_ends_an_idle_period() {
+        let (inbox, events) = Inbox::new(1);
+        let (sender, iterations) = mpsc::channel();
+        inbox.open(Box::new(Sleeper { events, iterations: sender }));
+        let core_thread = start_core_thread(&inbox);
+        let next = || iterations.recv_timeout(TIMEOUT).expect("the loop runs");
+        assert_eq!(next(), (core_thread.thread().id(), false));
+        inbox.push(event(1)).expect("the inbox is open");
+        inbox.run_if_idle();
+        // Either thread may take the event.
+        while !next().1 {}
+        while next().0 != core_thread.thread().id() {}
         inbox.stop();
         core_thread.join().expect("no panic");
     }

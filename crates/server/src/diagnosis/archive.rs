@@ -4,10 +4,12 @@ use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use pontoon_kv::{ArchiveRecord, Index};
-use tokio::time::sleep;
 
 use super::doctor::ArchiveState;
-use crate::core::{CommittedEntries, CoreHandle};
+use crate::{
+    core::{CommittedEntries, CoreHandle},
+    net::time::next_period,
+};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -53,7 +55,7 @@ impl ArchiveWatch {
         // Remember the last record searched, so that a stopped archiver causes no repeated reads.
         let mut searched = None;
         loop {
-            sleep(CHECK_INTERVAL).await;
+            next_period(CHECK_INTERVAL).await;
             let Some(record) = self.core.members().cluster.archive.filter(|record| Some(*record) != searched)
             else {
                 continue;

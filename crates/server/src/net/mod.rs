@@ -3,3 +3,4 @@
 pub(crate) mod buffer;
 pub(crate) mod future;
 pub(crate) mod text;
+pub(crate) mod time;

@@ -68,13 +68,15 @@ impl CoreBuilder {
         let shard = peer::place_of(machine.members()).shard;
         let disk_threads = self.start_disk_threads(&spawner, settings, log, machine, &disks)?;
         let CoreBuilder { inbox, events, handle, peers, fatal, apply_watch, .. } = self;
+        let next_tick = Instant::now() + settings.tick;
         let core = Core {
             group: GROUP,
             shard,
             replica,
             started: pontoon_os::uptime(),
             tick: settings.tick,
-            next_tick: Instant::now() + settings.tick,
+            next_tick,
+            wake_at: next_tick,
             events,
             handle,
             disk_threads,

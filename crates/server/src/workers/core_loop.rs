@@ -49,6 +49,8 @@ pub(crate) struct Core {
     pub(crate) started: Duration,
     pub(crate) tick: Duration,
     pub(crate) next_tick: Instant,
+    /// The first tick that the replica needs on time. That's `next_tick`, unless it's idle.
+    pub(crate) wake_at: Instant,
     pub(crate) events: Receiver<Event>,
     pub(crate) handle: CoreHandle,
     pub(crate) disk_threads: DiskThreads,
@@ -90,6 +92,7 @@ pub(crate) struct DiskThreads {
 impl CoreLoop for Core {
     fn run_once(&mut self, events_max: usize) -> Instant {
         self.read_clocks();
+        self.step_deferred_ticks();
         self.replica.step(Input::Listening(self.handle.has_listeners()));
         let mut work = 0;
         while work < events_max * REQUESTS_PER_EVENT
@@ -108,12 +111,13 @@ impl CoreLoop for Core {
             self.perform(output);
         }
         self.discard_unwanted_snapshots();
+        self.wake_at = self.next_tick + self.tick * self.replica.deferrable_ticks();
         self.publish_status();
         // The outcomes no longer count as queued: the replica has turned them into answers,
         // which are on their way to the connections.
         self.disk_threads.queued_outcomes.remove(std::mem::take(&mut self.outcome_bytes));
         self.read_replies.clear();
-        self.next_tick
+        self.wake_at
     }
 }
 
@@ -257,6 +261,14 @@ impl Core {
         self.shard = place_of(members).shard;
         self.peers.set_members(members);
         self.handle.publish_members(members.clone());
+    }
+
+    /// Catches up on the ticks that an idle replica has slept through.
+    fn step_deferred_ticks(&mut self) {
+        while self.next_tick < self.wake_at && self.next_tick <= Instant::now() {
+            self.next_tick += self.tick;
+            self.replica.step(Input::Tick);
+        }
     }
 
     fn tick_if_due(&mut self) {
@@ -442,7 +454,7 @@ impl Core {
         });
         self.peers.set_progress(now.persisted, now.applied.min(now.persisted));
         let before = self.handle.update_status(|status| {
-            status.core_due = Some(self.next_tick);
+            status.core_due = Some(self.wake_at);
             std::mem::replace(&mut status.replica, now.clone())
         });
         if now.resignation != before.resignation
@@ -462,6 +474,7 @@ impl Core {
             let last = now.last.0;
             if now.leader.is_some() && now.leader != before.leader {
                 self.handle.metrics().leader_changes.add(1);
+                self.handle.leader_news().notify_one();
             }
             tracing::info!(role, term = now.term.0, leader, last, commit = now.commit.0, "role changed");
         }

@@ -13,10 +13,10 @@ use pontoon_storage::state::StateHandle;
 use tokio::{
     sync::Notify,
     task::spawn_blocking,
-    time::{sleep, timeout},
+    time::{sleep, sleep_until},
 };
 
-use crate::core::CoreHandle;
+use crate::{core::CoreHandle, net::time::next_period};
 
 /// Time after which the leader checks the sizes even without a write.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,8 +51,11 @@ pub(crate) async fn evict(mut evictor: Evictor, core: CoreHandle, state: StateHa
                 }
             }
             Ok(Sweep::Idle) => {
-                sleep(PAUSE).await;
-                let _ = timeout(IDLE_INTERVAL, overrun.notified()).await;
+                let pause_end = tokio::time::Instant::now() + PAUSE;
+                tokio::select! {
+                    () = overrun.notified() => sleep_until(pause_end).await,
+                    () = next_period(IDLE_INTERVAL) => {}
+                }
             }
             Err(error) => {
                 tracing::warn!(%error, "can't pick keys to evict");

@@ -86,6 +86,8 @@ pub(crate) struct Process {
     pub(crate) inbox: Vec<Input>,
     arrivals: ArrivalOrder,
     iteration_is_due: bool,
+    /// The ticks that an idle replica has slept through.
+    deferred_ticks: u32,
     /// The log thread's queue.
     pub(crate) persists: VecDeque<Persist>,
     pub(crate) is_writing: bool,
@@ -177,6 +179,10 @@ impl Node {
 }
 
 impl Process {
+    fn may_defer_tick(&self) -> bool {
+        !self.iteration_is_due && self.deferred_ticks < self.replica.deferrable_ticks()
+    }
+
     /// The other shards, by the newest member records.
     pub(super) fn topology(&self) -> Topology {
         Topology { members: self.members.clone(), ..self.replica.topology() }
@@ -257,6 +263,7 @@ impl World {
             arrivals: ArrivalOrder::default(),
             inbox: Vec::new(),
             iteration_is_due: false,
+            deferred_ticks: 0,
             persists: VecDeque::new(),
             is_writing: false,
             jobs: VecDeque::new(),
@@ -356,7 +363,11 @@ impl World {
             ProcessEvent::Tick => {
                 let (tick_us, clock_runs) = (node.tick_us, node.clock_stops_until <= self.now);
                 self.schedule_in_process(server, tick_us, ProcessEvent::Tick);
-                if clock_runs {
+                let process = self.nodes[server].process();
+                if clock_runs && process.may_defer_tick() {
+                    process.deferred_ticks += 1;
+                    self.counts.add("deferred ticks", 1);
+                } else if clock_runs {
                     if self.nodes[server].is_in_long_write(self.now) {
                         self.input(server, Input::LongWrite);
                     }
@@ -424,6 +435,9 @@ impl World {
         process.iteration_is_due = false;
         let (before, outage) = (process.replica.status(), process.replica.outage());
         process.replica.step(Input::Clock { unix_ms, uptime_us: self.now });
+        for _ in 0..mem::take(&mut process.deferred_ticks) {
+            process.replica.step(Input::Tick);
+        }
         process.replica.step(Input::Listening(process.notifier.has_listeners()));
         let (mut offered, mut gossip) = (Vec::new(), Vec::new());
         for input in mem::take(&mut process.inbox) {

@@ -3,7 +3,7 @@
 //! Every server acts as a Sentinel on its client port. Although any server accepts writes, clients
 //! expect all Sentinels to agree on one master and to publish a message when it changes.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use pontoon_connection::notify::SWITCH_MASTER;
@@ -19,8 +19,6 @@ use crate::client::{service::Service, state::ConnectionState};
 
 /// The name that most applications give to their master. They can also use the cluster's name.
 const USUAL_NAME: &str = "mymaster";
-/// Time between two checks for a new leader.
-const CHECK_PERIOD: Duration = Duration::from_millis(100);
 
 pub(super) const COMMANDS: &[ServerCommand] =
     &[container("sentinel", SUBCOMMANDS).summary("Reports the leader to Redis Sentinel clients")];
@@ -141,7 +139,7 @@ fn fields(name: &str, member: &Member, role: &str) -> Vec<(Reply, Reply)> {
 pub(crate) async fn announce_leaders(service: Arc<Service>) {
     let mut known: Option<(NodeId, Member)> = None;
     loop {
-        tokio::time::sleep(CHECK_PERIOD).await;
+        service.core.leader_news().notified().await;
         let Some(new) = leader(&service) else { continue };
         if let Some(old) = known.replace(new.clone()).filter(|old| old.0 != new.0) {
             let [from, to] = [&old.1, &new.1].map(address);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use pontoon_connection::tracking::{Options, Tracking};
 use pontoon_replica::Answer;
 use pontoon_resp::Reply;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::{
     Action, Reject,
@@ -14,7 +14,10 @@ use super::{
     slots::needs_one_shard,
     words::{bulk, integer, text},
 };
-use crate::client::{service::Service, state::ConnectionState};
+use crate::{
+    client::{service::Service, state::ConnectionState},
+    net::time::next_period,
+};
 
 /// Pause between two checks that a server with caching clients has all committed entries.
 const PROBE_PAUSE: Duration = Duration::from_millis(500);
@@ -27,7 +30,7 @@ pub(crate) async fn expire_caches(service: Arc<Service>) {
     let trackers = service.core.trackers();
     let mut fresh_at = Instant::now();
     loop {
-        sleep(PROBE_PAUSE).await;
+        next_period(PROBE_PAUSE).await;
         let asked_at = Instant::now();
         if !trackers.exist() || matches!(service.core.probe().await, Answer::Reply(_)) {
             fresh_at = asked_at;
