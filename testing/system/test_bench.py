@@ -8,7 +8,7 @@ from cluster import PORT, ROOT, Connection, Programs, compiled, encode, eventual
 @pytest.mark.tools("redis", "kvrocks", "node-applications", "network", "deployment", "python-clients", "node-clients")
 @pytest.mark.nightly
 def test_bench(pontoon):
-    tables = "summary latency patterns proxy pipe zones search disk cold steps failover"
+    tables = "summary latency patterns proxy pipe zones background search disk cold steps failover"
     print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, *tables.split()))
 
 
