@@ -283,8 +283,6 @@ fn draw_config(usual: Config, rng: &mut Rng) -> Config {
         // With a lower limit, a slow disk would write one entry at a time, and not catch up in
         // time.
         unwritten_bytes_max: *rng.pick(&[5_000, 50_000, 64 << 20]),
-        apply_batch_bytes_max: *rng.pick(&[0, 300, 256 << 10, 256 << 10]),
-        eager_apply_ticks: *rng.pick(&[0, 0, 3, 2_400]),
         waiting_max: *rng.pick(&[4, 65_536, 65_536]),
         heartbeat_ticks: *rng.pick(&[1, 2]),
         election_ticks: *rng.pick(&[8, 16, 16]),
@@ -302,7 +300,12 @@ fn draw_config(usual: Config, rng: &mut Rng) -> Config {
     (config.limits.session_ttl_ms, config.limits.sessions_max) =
         *rng.pick(&[(2_000, 16), (10_000, 40), (10_000, 100_000), (300_000, 100_000)]);
     config.limits.reply_bytes_max = *rng.pick(&[0, 64 << 20]);
-    // This also sets the pace of expiry.
-    config.limits.chunks_freed_max = *rng.pick(&[40, 100, 500, 4096]);
+    config.limits.chunks_freed_max = *rng.pick(&[100, 4096]);
+    // A copy of the generator leaves the rest of each seed's scenario unchanged.
+    let rng = &mut rng.clone().fork();
+    config.apply_batch_bytes_max = *rng.pick(&[0, 300, 256 << 10, 256 << 10]);
+    config.eager_apply_ticks = *rng.pick(&[0, 0, 3, 2_400]);
+    // This limit also sets the pace of expiry.
+    config.limits.chunks_freed_max /= *rng.pick(&[1, 1, 2]);
     config
 }
