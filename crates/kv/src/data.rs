@@ -21,4 +21,5 @@ pub(crate) mod removals;
 pub(crate) mod slots;
 pub(crate) mod subscriptions;
 pub(crate) mod touches;
+pub(crate) mod tracer;
 pub(crate) mod usage;

@@ -19,6 +19,7 @@ mod space;
 pub(crate) mod split;
 pub(crate) mod step_limit;
 pub(crate) mod system;
+pub mod trace;
 pub(crate) mod verify;
 pub(crate) mod write_cost;
 
@@ -46,6 +47,7 @@ use crate::{
         overlay::Overlay,
         read_ahead::QueueWindows,
         reaper::Reaper,
+        tracer::Tracer,
         usage::Features,
     },
     exec::{
@@ -96,6 +98,7 @@ pub struct Machine<S> {
     read_ahead: ReadAhead,
     queue_windows: QueueWindows,
     observer: Option<Box<dyn Observer>>,
+    tracer: Tracer,
     /// The feature levels that this binary supports.
     known: Levels,
     expired_keys: u64,
@@ -160,6 +163,7 @@ impl<S: Store> Machine<S> {
             read_ahead: ReadAhead::default(),
             queue_windows: QueueWindows::default(),
             observer: None,
+            tracer: Tracer::default(),
             known,
             expired_keys: 0,
             unrecorded_keys: 0,
@@ -472,6 +476,7 @@ impl<S: Store> Machine<S> {
         state.outbox.select_events(self.members.limits.event_flags());
         state.expired.databases = self.members.limits.recording_databases;
         state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());
+        state.tracer.is_on = self.tracer.is_on;
         self.cross_slot_writes.clear();
         self.refusals.clear();
         self.costly_failures.clear();
@@ -522,6 +527,10 @@ impl<S: Store> Machine<S> {
             {
                 break;
             }
+        }
+        if state.tracer.is_on {
+            state.tracer.end_step(None);
+            self.tracer = mem::take(&mut state.tracer);
         }
         self.sessions.write_changed(&mut state);
         let slots_before = mem::replace(&mut self.databases, state.databases).own.slots;

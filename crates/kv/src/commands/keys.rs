@@ -159,6 +159,8 @@ fn del(call: &mut Call) -> Result<Reply, Failure> {
         if opened.exists() {
             call.remove(opened)?;
             removed += 1;
+        } else {
+            call.trace_missing(key);
         }
     }
     Ok(Reply::Integer(removed))

@@ -21,7 +21,7 @@ use std::{collections::BTreeSet, mem};
 
 use bytes::Bytes;
 
-use super::{import::Scope, overlay::Overlay, reaper, record::Head, removals::Removal};
+use super::{import::Scope, overlay::Overlay, reaper, record::Head, removals::Removal, tracer::Effect};
 use crate::{
     Database, Limits, ReadAhead, Reader, StoreError,
     data::read_ahead::Probe,
@@ -233,6 +233,7 @@ impl Overlay<'_> {
     /// if the key itself expired, and false if its last field did.
     pub(crate) fn notify_expired(&mut self, database: Database, key: &[u8], head: &Head) -> bool {
         let has_expired = head.end() == head.expiry;
+        self.trace(database, key, if has_expired { Effect::Expiry } else { Effect::FieldExpiry });
         let events: &[&'static str] = if has_expired { &["expired"] } else { &["hexpired", "del"] };
         events.iter().for_each(|event| self.outbox.notify(database, key, event));
         if has_expired {

@@ -33,6 +33,7 @@ use super::{
     reaper::Orphan,
     record::{Chunked, Head, Stored, Value},
     touches::Touches,
+    tracer::{Effect, Tracer},
     usage::Usage,
 };
 use crate::{
@@ -83,6 +84,7 @@ pub(crate) struct Overlay<'a> {
     // Results besides the changed records.
     pub(crate) outbox: Outbox,
     pub(crate) touches: Touches,
+    pub(crate) tracer: Tracer,
     pub(crate) audits: Audits,
     /// Corrupt values that the batch's commands have found.
     pub(crate) corruption: RefCell<Vec<Corruption>>,
@@ -96,6 +98,7 @@ pub(crate) struct Savepoint {
     databases: usize,
     pub(crate) indexes: CatalogMark,
     touches: usize,
+    pub(crate) traced: usize,
     audits: usize,
     outbox: outbox::Mark,
     import: Option<Scope>,
@@ -134,6 +137,7 @@ impl<'a> Overlay<'a> {
             sizes: Sizes::default(),
             outbox: Outbox::default(),
             touches: Touches::default(),
+            tracer: Tracer::default(),
             audits: Audits::default(),
             corruption: RefCell::default(),
         }
@@ -214,6 +218,7 @@ impl<'a> Overlay<'a> {
             databases: self.undo_databases.len(),
             indexes: self.indexes.mark(),
             touches: self.touches.list.len(),
+            traced: self.tracer.changes.len(),
             audits: self.audits.list.len(),
             outbox: self.outbox.mark(),
             import: self.import,
@@ -225,6 +230,9 @@ impl<'a> Overlay<'a> {
         self.ledger.keep(self.savepoints.len());
         self.savepoints.pop();
         if self.savepoints.is_empty() {
+            if self.tracer.is_on {
+                self.batch.copy_changes(&mut self.tracer.records);
+            }
             self.batch.keep();
             self.undo_databases.clear();
         }
@@ -239,6 +247,7 @@ impl<'a> Overlay<'a> {
         }
         self.indexes.undo(savepoint.indexes);
         self.touches.list.truncate(savepoint.touches);
+        self.tracer.changes.truncate(savepoint.traced);
         self.audits.list.truncate(savepoint.audits);
         self.ledger.undo(self.savepoints.len());
         self.cleanup.undo(savepoint.cleanup);
@@ -268,11 +277,19 @@ impl<'a> Overlay<'a> {
         Ok(len)
     }
 
+    #[inline]
+    pub(crate) fn trace(&mut self, database: Database, key: &[u8], effect: Effect) {
+        if self.tracer.is_on {
+            self.tracer.add(database, key, effect);
+        }
+    }
+
     pub(crate) fn empty(&mut self, database: Database) {
         let emptied = Emptied::at(self.entry.revision());
         let before = mem::replace(&mut self.databases[database], emptied);
         self.undo_databases.push((database, before));
         self.touches.add_all();
+        self.trace(database, b"", Effect::Flush);
         self.drop_indexes(database);
         self.put(database_key(database), Some(emptied.encode()));
         self.ledger.set(database, self.savepoints.len(), Counts::default());

@@ -35,7 +35,7 @@ pub(crate) use self::{
 };
 use super::{
     command::{Args, Sender},
-    spec::{INTERNAL, READONLY, RUNS_SCRIPT, Spec, USES_INDEXES},
+    spec::{CONSUMES, INTERNAL, READONLY, RUNS_SCRIPT, Spec, USES_INDEXES},
 };
 use crate::{
     CachedStrings, ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limit,
@@ -170,6 +170,9 @@ impl<'a, 's> Call<'a, 's> {
                 result = result.and(Err(error.into()));
             }
             self.budget.is_undone = result.is_err();
+            if state.tracer.is_on && self.command.spec().has(CONSUMES) {
+                state.tracer.consume(savepoint.traced);
+            }
             match &result {
                 Ok(_) => state.close_savepoint(),
                 Err(_) => state.undo(savepoint),

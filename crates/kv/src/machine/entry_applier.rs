@@ -211,6 +211,9 @@ impl EntryApplier<'_, '_> {
             if !self.state.indexes.debts.is_empty() {
                 background::after_request(self.state, &self.members.limits)?;
             }
+            if self.state.tracer.is_on {
+                self.state.tracer.end_step(Some(position));
+            }
             if let Proposal::Server { session, seq, command, .. } = proposal {
                 let steps = self.state.usage.steps - steps_before;
                 self.slow_steps.count(command, steps, is_late, self.state);

@@ -70,7 +70,7 @@ mod table;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-pub use credentials::{Credentials, Grant, Principal};
+pub use credentials::{Credentials, Grant, Principal, ProxyId};
 pub use shares::{is_within_share, spare_for};
 pub(crate) use table::{Sessions, Use};
 

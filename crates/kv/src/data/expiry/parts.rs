@@ -13,6 +13,7 @@ use crate::{
         collection::{Collection, Hash, Kind, Paged, Record, Records, Stream},
         overlay::Overlay,
         record::{Head, Value},
+        tracer::Effect,
     },
     store::layout::{ValueId, chunk_key, corrupt, database_of},
 };
@@ -42,6 +43,7 @@ pub(super) fn reap(
             state.reschedule(store_key, key, &head, &Head { revision, wake, value, ..head })?;
             if is_changed {
                 state.touches.add_key(Touch::Expiry, key);
+                state.trace(database, key, Effect::FieldExpiry);
                 state.outbox.notify(database, key, "hexpired");
             }
         }

@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Ref, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     mem,
     ops::Range,
 };
@@ -248,6 +248,17 @@ impl Batch {
                     self.removed.truncate(offset);
                 }
                 (Inverse::Splice(..), _) => unreachable!("later changes were undone first"),
+            }
+        }
+    }
+
+    /// Appends the records that have changed since the last [`Batch::keep`].
+    #[cold]
+    pub(super) fn copy_changes(&self, records: &mut WriteBatch) {
+        for slot in BTreeSet::from_iter(self.undo.iter().map(|(slot, _)| *slot)) {
+            let Slot { key, change, .. } = &self.slots[slot];
+            if let Some(record) = change.record() {
+                records.push((Bytes::copy_from_slice(key), record.map(Bytes::copy_from_slice)));
             }
         }
     }

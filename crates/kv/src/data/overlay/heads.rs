@@ -14,6 +14,7 @@ use crate::{
         index::ChangeKind,
         record::{Head, Revision, Value},
         removals::Removal,
+        tracer::Effect,
     },
     store::{
         arena::Arena,
@@ -94,6 +95,9 @@ impl Overlay<'_> {
         new: Option<&Head>,
     ) -> Result<(), StoreError> {
         self.entry.count_key_change();
+        if self.tracer.is_on {
+            self.trace_change(database_of(&store_key), user_key, old, new);
+        }
         self.note_change(&store_key, user_key, old, new);
         self.recount(database_of(&store_key), user_key, old, new)?;
         if old.is_none() && new.is_some() {
@@ -107,6 +111,15 @@ impl Overlay<'_> {
             None => self.put(store_key, None),
         }
         Ok(())
+    }
+
+    #[cold]
+    fn trace_change(&mut self, database: Database, key: &[u8], old: Option<&Head>, new: Option<&Head>) {
+        // Removing the record of an expired or flushed key changes nothing.
+        let has_existed = old.is_some_and(|old| old.end().is_none_or(|end| end > self.expired_until()));
+        if has_existed || new.is_some() {
+            self.tracer.add(database, key, Effect::Write);
+        }
     }
 
     fn put_head(&mut self, store_key: Bytes, user_key: &[u8], head: &Head) {

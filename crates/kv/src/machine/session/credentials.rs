@@ -1,6 +1,6 @@
 //! The identity with which a request uses a client session.
 
-use std::num::NonZeroU64;
+use std::{fmt, num::NonZeroU64, str::FromStr};
 
 use sha2::{Digest, Sha256};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -32,6 +32,10 @@ pub struct Principal(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Grant(NonZeroU64);
 
+/// A short name for a running proxy, derived from its [`Grant`]. It's written as eight hex digits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ProxyId(u32);
+
 impl Credentials {
     /// The user `default`, connected without a proxy.
     pub const DEFAULT: Credentials = Credentials { user: Principal(0), grant: None };
@@ -62,6 +66,26 @@ impl Grant {
     pub fn of(secret: &[u8]) -> Grant {
         let digest = *Sha256::digest(secret).first_chunk().expect("SHA-256 has 32 bytes");
         Grant(NonZeroU64::new(u64::from_le_bytes(digest)).unwrap_or(NonZeroU64::MIN))
+    }
+
+    /// The id of the proxy that has this grant.
+    pub fn proxy(self) -> ProxyId {
+        ProxyId((self.0.get() >> 32) as u32)
+    }
+}
+
+impl fmt::Display for ProxyId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", self.0)
+    }
+}
+
+impl FromStr for ProxyId {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<ProxyId, &'static str> {
+        let id = u32::from_str_radix(text, 16).ok().filter(|_| text.len() == 8);
+        id.map(ProxyId).ok_or("a proxy's id has 8 hex digits: find it in its log or in `pontoon status`")
     }
 }
 
