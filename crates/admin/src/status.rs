@@ -248,6 +248,9 @@ pub enum Eviction {
 pub struct Proxy {
     /// The proxy's host name and its address for clients, such as `web-1/127.0.0.1:6379`.
     pub name: String,
+    /// The id under which `pontoon history` shows the proxy's writes, such as `5f0c21aa`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
     /// Whether the proxy sends its new clients to this server.
     pub is_route: bool,
     /// Unix time in seconds at which the TLS certificate of the proxy's port expires.
@@ -405,6 +408,11 @@ impl Proxy {
             }
         }
         routes
+    }
+
+    /// Returns the id of each of these proxies that has reported one, by the proxy's name.
+    pub fn ids<'a>(proxies: impl Iterator<Item = &'a Proxy>) -> BTreeMap<&'a str, &'a str> {
+        proxies.filter_map(|proxy| Some((&*proxy.name, proxy.id.as_deref()?))).collect()
     }
 }
 

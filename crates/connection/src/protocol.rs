@@ -16,7 +16,7 @@ mod notice;
 use std::{ops::Range, str::FromStr, time::Duration};
 
 use bytes::{Bytes, BytesMut};
-use pontoon_kv::{Database, Grant, Index, NodeId, Seq, SessionId, Topic};
+use pontoon_kv::{Database, Grant, Index, NodeId, ProxyId, Seq, SessionId, Topic};
 pub use pontoon_replica::{ApplyState, Condition};
 use pontoon_resp::{Reply, cluster::ShardId, encode_request_start, encode_word};
 
@@ -90,6 +90,9 @@ pub enum Control {
     /// `PROXY NOJOURNAL`: tells the doctor that the proxy can't recover from a crash. The proxy
     /// ignores the reply, which is an error in version 0.2.0.
     NoJournal,
+    /// `PROXY ID id`: tells the server the id under which the log records the proxy's writes. The
+    /// proxy ignores the reply, which is an error in earlier versions.
+    Id(ProxyId),
     /// A request for a protocol version that this server doesn't support.
     OtherVersion(u32),
     /// `PROXY STATE`: asks for [`Notice::State`].
@@ -197,6 +200,7 @@ impl Control {
             }),
             (b"STREAMS", [_]) => Control::Streams,
             (b"NOJOURNAL", []) => Control::NoJournal,
+            (b"ID", [id]) => Control::Id(number(id)?),
             (b"STATE", []) => Control::State,
             (b"UNORDERED", []) => Control::Unordered,
             (b"ABORT", []) => Control::Abort,

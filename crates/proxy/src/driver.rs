@@ -317,6 +317,7 @@ impl Proxy {
         let mut close = pin!(close);
         let mut is_closing = false;
         spawn_local(self.clone().log_problems());
+        spawn_local(self.clone().announce_id());
         spawn_local(credentials::watch(self.clone()));
         spawn_local(pipelines::run(self.clone()));
         let proxy = self.clone();
@@ -344,6 +345,20 @@ impl Proxy {
                 return;
             }
             transport.flush();
+        }
+    }
+
+    /// Logs the proxy's id, and keeps the servers informed of it.
+    async fn announce_id(self: Rc<Proxy>) {
+        let mut is_logged = false;
+        loop {
+            if let Some(id) = self.router.borrow_mut().report_id()
+                && !is_logged
+            {
+                info!(id, "`pontoon history` shows this proxy's writes under its id");
+                is_logged = true;
+            }
+            sleep(CHECK_INTERVAL).await;
         }
     }
 

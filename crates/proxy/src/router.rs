@@ -306,6 +306,18 @@ impl Router {
         self.lowest.report_credentials(status);
     }
 
+    /// Tells the servers the proxy's id, and returns it. Call this regularly. Returns `None` while
+    /// the proxy may still take over a predecessor's secret, and with it that proxy's id.
+    pub(crate) fn report_id(&mut self) -> Option<String> {
+        if matches!(self.recovery, Recovery::Unbound) {
+            return None;
+        }
+        let id = pontoon_kv::Grant::of(self.secret.as_bytes()).proxy().to_string();
+        self.lowest.report_id(&id);
+        self.others.values_mut().for_each(|shard| shard.report_id(&id));
+        Some(id)
+    }
+
     pub(crate) fn cluster_id(&self) -> Option<&str> {
         self.lowest.pool.cluster_id()
     }

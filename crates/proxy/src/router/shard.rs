@@ -270,6 +270,16 @@ impl Shard {
         }
     }
 
+    /// Sends the proxy's id on each connection that doesn't have it yet.
+    pub(super) fn report_id(&mut self, id: &str) {
+        for (connection, probe) in &mut self.probes {
+            if !probe.has_reported_id && self.pool.is_ready(*connection) {
+                probe.has_reported_id = true;
+                self.pool.send(*connection, Purpose::Report, control(&["ID", id]));
+            }
+        }
+    }
+
     fn report_missing_journal(&mut self) {
         for (connection, probe) in &mut self.probes {
             if !probe.has_reported_journal && self.pool.is_ready(*connection) {

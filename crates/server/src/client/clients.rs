@@ -76,6 +76,8 @@ pub(crate) struct Labels {
     pub(crate) proxy_credentials: CredentialStatus,
     /// `PROXY NOJOURNAL`
     pub(crate) proxy_lacks_journal: bool,
+    /// `PROXY ID`
+    pub(crate) proxy_id: Option<pontoon_kv::ProxyId>,
 }
 
 /// State of a connection after its latest requests, for `CLIENT LIST`.
@@ -178,6 +180,9 @@ impl Clients {
                 proxy.is_route |= is_route;
                 proxy.has_unusable_credentials |= is_unusable;
                 proxy.lacks_journal |= client.labels().proxy_lacks_journal;
+                if let Some(id) = client.labels().proxy_id {
+                    proxy.id = Some(id.to_string());
+                }
                 if expiry_s > 0 {
                     proxy.certificate_expiry_s = Some(expiry_s);
                 }

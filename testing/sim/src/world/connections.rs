@@ -205,6 +205,7 @@ impl State {
                 return requeue(Credentials { grant: Some(grant), ..Credentials::DEFAULT }, session, seq);
             }
             Control::Credentials(_) | Control::NoJournal => unreachable!("a simulated proxy has no files"),
+            Control::Id(_) => unreachable!("only the driver reports the id"),
             Control::Streams => unreachable!("a simulated transport needs no handshake"),
             Control::OtherVersion(_) => unreachable!("there's one version"),
             Control::Unordered => self.proxy.as_mut().expect("the proxy has begun").is_unordered = true,

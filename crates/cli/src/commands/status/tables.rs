@@ -81,11 +81,13 @@ pub(super) fn proxies(rows: &[Row]) -> String {
     if routes.is_empty() {
         return String::new();
     }
-    let rows = routes.into_iter().map(|(name, servers)| match &Vec::from_iter(servers)[..] {
-        [] => vec![name.to_string(), "unknown".to_string()],
-        servers => vec![name.to_string(), name_servers(servers)],
+    let ids = Proxy::ids(answers(rows).flat_map(|(_, status)| &status.proxies));
+    let rows = routes.into_iter().map(|(name, servers)| {
+        let uses =
+            if servers.is_empty() { "unknown".to_string() } else { name_servers(&Vec::from_iter(servers)) };
+        vec![name.to_string(), uses, ids.get(name).unwrap_or(&"-").to_string()]
     });
-    table(vec!["PROXY".to_string(), "USES".to_string()], rows, &[0, 1]) + "\n"
+    table(["PROXY", "USES", "ID"].map(String::from).to_vec(), rows, &[0, 1, 2]) + "\n"
 }
 
 /// Returns the size and limit of each database in use, or nothing if there is none.

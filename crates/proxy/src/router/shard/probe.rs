@@ -38,6 +38,8 @@ pub(super) struct Probe {
     pub(super) credentials: CredentialStatus,
     /// Whether the proxy has reported on this connection that it lacks a journal.
     pub(super) has_reported_journal: bool,
+    /// Whether the proxy has reported its id on this connection.
+    pub(super) has_reported_id: bool,
     /// The error of the latest heartbeat.
     pub(super) error: Option<String>,
     /// Number of unanswered calls about sessions.

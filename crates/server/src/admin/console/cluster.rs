@@ -58,13 +58,14 @@ pub(super) async fn overview(service: &Service, user: &User, after_ms: Option<u6
         };
         json!({ "at_ms": ms(*at), "kind": kind, "text": text })
     });
-    let samples = frames.last().into_iter().flat_map(|latest| latest.samples());
+    let samples = || frames.last().into_iter().flat_map(|latest| latest.samples());
     json!({
         "now_ms": ms(Instant::now()),
         "health": diagnosis.health,
         "problems": diagnosis.problems,
         "members": members(&diagnosis, &frames),
-        "proxies": Proxy::routes(samples.map(|sample| (sample.server, &sample.proxies))),
+        "proxies": Proxy::routes(samples().map(|sample| (sample.server, &sample.proxies))),
+        "proxy_ids": Proxy::ids(samples().flat_map(|sample| &sample.proxies)),
         "databases": status::databases(&service.core),
         "indexes": service.core.status().indexes_of(user),
         "shards": shards(service),

@@ -54,6 +54,10 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             state.client.labels().proxy_credentials = status;
             Action::Reply(Reply::Ok)
         }
+        Control::Id(id) => {
+            state.client.labels().proxy_id = Some(id);
+            Action::Reply(Reply::Ok)
+        }
         Control::NoJournal => {
             state.client.labels().proxy_lacks_journal = true;
             Action::Reply(Reply::Ok)

@@ -71,10 +71,10 @@ function roundTrips({ members: all, health }) {
       members.map(from => [h("b", `${from.id}`), ...members.map(to => cell(from, to))]))));
 }
 
-function proxies({ proxies }) {
-  const rows = Object.entries(proxies).map(([name, servers]) => [name, servers.join(", ") || "unknown"]);
+function proxies({ proxies, proxy_ids: ids }) {
+  const rows = Object.entries(proxies).map(([name, servers]) => [name, ids[name] ?? "", servers.join(", ") || "unknown"]);
   return section("Proxies", "and the servers they use",
-    rows.length ? table([["Proxy", "data.rest"], ["Server", "number"]], rows) : empty("No proxy is connected."));
+    rows.length ? table([["Proxy", "data.rest"], ["Id", "data"], ["Server", "number"]], rows) : empty("No proxy is connected."));
 }
 
 function servers(members) {
