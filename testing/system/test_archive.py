@@ -89,7 +89,7 @@ def undo_mistake(cluster):
     later = jobs(cluster.port)
 
     (found,) = follow_section(cluster, "Find the log entry")
-    entry = re.fullmatch(r"\S+  entry (\d+)  db 0  FLUSHALL", found.splitlines()[-1])[1]
+    entry = re.fullmatch(r"\S+  entry (\d+)  db 0  FLUSHALL  by default  proxy \w{8}", found.splitlines()[-1])[1]
     neighbors, restored, _ = follow_section(cluster, "Restore next to the running cluster", entry)
     assert f"(log entry {int(entry) - 1})" in restored, restored
     earlier, copy = jobs(cluster.port + 101), Connection(cluster.port + 101)

@@ -14,7 +14,7 @@ use pontoon_cli_support::{
     args::{ClientArgs, list_item},
     terminal::units::HumanDuration,
 };
-use pontoon_kv::{ClusterId, registry};
+use pontoon_kv::{ClusterId, Database, ProxyId, registry};
 use pontoon_resp::cluster::ShardId;
 
 use crate::{encryption::PublicKey, store::Location};
@@ -83,44 +83,115 @@ pub struct TargetArgs {
     pub before_entry: Vec<InShard<u64>>,
 }
 
+/// Options that select writes. A write must match all of them.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Filters")]
+pub struct FilterArgs {
+    /// Only writes at or after this time: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    pub since: Option<u64>,
+    /// Only writes up to this time
+    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
+    pub until: Option<u64>,
+    /// Only writes by these users
+    #[arg(long = "user", value_name = "NAME,...", value_delimiter = ',', value_parser = list_item::<String>)]
+    pub users: Vec<String>,
+    /// Only writes through the proxies with these ids, as shown by `pontoon status`
+    #[arg(long = "proxy", value_name = "ID,...", value_delimiter = ',', value_parser = list_item::<ProxyId>)]
+    pub proxies: Vec<ProxyId>,
+    /// Only writes in these databases
+    #[arg(long = "database", value_name = "N,...", value_delimiter = ',', value_parser = database)]
+    pub databases: Vec<Database>,
+    /// Only these commands. The name undo selects the writes of `pontoon undo`
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = command)]
+    pub command: Vec<String>,
+    /// Only writes that changed a key matching this glob pattern
+    #[arg(long, value_name = "PATTERN")]
+    pub key: Option<String>,
+    /// Only the writes in this log entry
+    #[arg(long, value_name = "N")]
+    pub entry: Option<InShard<u64>>,
+}
+
 /// Options for `pontoon history`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Without filters, lists the time ranges that can be restored. With filters, lists the writes that match \
-all of them, showing the time, log entry, database, command and keys. Commands inside transactions are \
-included, and evictions appear as the command EVICT. Unless you use --key, the list can include failed \
-requests, retries, and keys that were picked for eviction but then kept.
+all of them, showing the time, log entry, database, command, keys, user and proxy. Commands inside \
+transactions are included, and evictions appear as the command EVICT. Unless you use --key, the list can \
+include failed requests, retries, and keys that were picked for eviction but then kept.
 
 The log records scripts, but not the commands they call. To find a script's effects, use --key, which \
 replays the log in TMPDIR and needs enough space there for the data set. Add --since to speed it up.
+
+Most writes that were sent directly to a server, without a proxy or ONCE, have no recorded user.
 
 Examples:
   pontoon history s3://backups/orders
   pontoon history s3://backups/orders --command flushall,flushdb,swapdb --since 1h
   pontoon history s3://backups/orders --key 'user:42:*' --since 2026-12-24T03:00:00Z
-  pontoon history s3://backups/orders --entry 81234")]
+  pontoon history s3://backups/orders --user billing --since 10m --values --json")]
 pub struct HistoryArgs {
     /// Archive location: s3://BUCKET/NAME or a directory
     #[arg(value_name = "URL", value_parser = location())]
     pub location: Location,
-    /// Show only these commands
-    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = command)]
-    pub command: Vec<String>,
-    /// Show only writes that changed a key matching this glob pattern
-    #[arg(long, value_name = "PATTERN")]
-    pub key: Option<String>,
-    /// Show only writes at or after this time: 2026-12-24T03:06:09Z, or 10m for ten minutes ago
-    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
-    pub since: Option<u64>,
-    /// Show only writes up to this time
-    #[arg(long, value_name = "TIME", value_parser = unix_ms)]
-    pub until: Option<u64>,
-    /// Show only the writes in this log entry
-    #[arg(long, value_name = "N")]
-    pub entry: Option<InShard<u64>>,
+    /// Show each command's arguments, including the values that it wrote
+    #[arg(long)]
+    pub values: bool,
+    /// Print each write as a line of JSON
+    #[arg(long)]
+    pub json: bool,
+    /// Which writes to show.
+    #[command(flatten)]
+    pub filter: FilterArgs,
     /// How to select and decrypt the archive.
     #[command(flatten)]
     pub read: ReadArgs,
+}
+
+/// Options for `pontoon undo`.
+#[derive(Debug, Args)]
+#[command(mut_arg("user", |login| login.long("login-user")))]
+#[command(mut_arg("since", |since| since.required(true)))]
+#[command(after_help = "\
+Returns each key that the selected writes changed to its state before the first of them, with its TTL, \
+and deletes the keys that they created. The cluster stays available. Without --apply, this only lists \
+what would be done.
+
+A key is a conflict, and is left alone, if another write has changed it since, if a selected write took \
+or acknowledged its queue elements, or if a selected write changed it together with a conflicting key.
+
+Keep the archiver running. The log is replayed in TMPDIR, which needs enough space for the data set. If \
+the command is interrupted, repeat it with the --since and --until that it has printed.
+
+Examples:
+  pontoon undo s3://backups/orders --since 20m --proxy 5f0c21aa
+  pontoon undo s3://backups/orders --since 2026-12-24T03:06:00Z --command flushall --apply
+
+Exit codes: 0 every selected write was, or can be, undone; 1 a failure, or no write matches; 2 there are \
+conflicts, but all other keys were, or can be, restored.")]
+pub struct UndoArgs {
+    /// Archive location: s3://BUCKET/NAME or a directory
+    #[arg(value_name = "URL", value_parser = location())]
+    pub location: Location,
+    /// Change the keys, instead of only listing them
+    #[arg(long)]
+    pub apply: bool,
+    /// Restore conflicting keys too, which discards the later writes to them and can repeat jobs
+    #[arg(long)]
+    pub force: bool,
+    /// How long to wait for the archive to catch up with the cluster
+    #[arg(long, value_name = "TIME", default_value = "15s")]
+    pub wait: HumanDuration,
+    /// Private key file for an encrypted archive, as written by age-keygen
+    #[arg(long, value_name = "FILE", env = "PONTOON_IDENTITY_FILE")]
+    pub identity_file: Option<PathBuf>,
+    /// How to connect to the cluster.
+    #[command(flatten)]
+    pub client: ClientArgs,
+    /// Which writes to undo.
+    #[command(flatten)]
+    pub filter: FilterArgs,
 }
 
 /// An entry or timeline number with an optional shard prefix, such as `5678` or `8192:5678`.
@@ -146,11 +217,17 @@ impl<T: FromStr> FromStr for InShard<T> {
 pub(crate) const USERS_COMMAND: &str = "acl";
 /// The command name under which `history` lists evictions.
 pub(crate) const EVICTION_COMMAND: &str = "evict";
+/// The command name that selects the writes of `pontoon undo`.
+pub(crate) const UNDO_COMMAND: &str = "undo";
+
+fn database(text: &str) -> Result<Database, &'static str> {
+    text.trim().parse().ok().and_then(Database::new).ok_or("use a database number from 0 to 15")
+}
 
 fn command(text: &str) -> Result<String, &'static str> {
     let name = text.trim().to_ascii_lowercase();
-    let is_known =
-        [USERS_COMMAND, EVICTION_COMMAND].contains(&&*name) || registry::find(name.as_bytes()).is_some();
+    let is_known = [USERS_COMMAND, EVICTION_COMMAND, UNDO_COMMAND].contains(&&*name)
+        || registry::find(name.as_bytes()).is_some();
     is_known.then_some(name).ok_or("unknown command: use a command name such as flushall or xgroup")
 }
 

@@ -4,7 +4,7 @@ mod effects;
 mod write;
 
 use pontoon_archive_rules::{
-    Catalog, Kind, Moment, Object, Refusal, Target, Timeline, Timelines, Window, time,
+    Catalog, Kind, Moment, Object, Plan, Refusal, Target, Timeline, Timelines, Window, time,
 };
 use pontoon_cli_support::terminal::{
     failure::Failure,
@@ -13,11 +13,12 @@ use pontoon_cli_support::terminal::{
 };
 use pontoon_kv::{Entry, GroupId, Index, Proposals};
 
-use self::{effects::Effects, write::Write};
+use self::write::{Place, Write};
 use crate::{
     archive::{Archive, find, warn},
-    args::HistoryArgs,
+    args::{FilterArgs, HistoryArgs},
     restore::{OnCorruption, load_base, not_applied, replay, temporary_directory},
+    writer::Names,
 };
 
 /// A search in one timeline.
@@ -27,6 +28,7 @@ struct Search<'a> {
     catalog: &'a Catalog,
     /// The timeline to show in results, or `None` if the shard has only one.
     timeline: Option<Timeline>,
+    names: Names,
     is_found: bool,
 }
 
@@ -38,24 +40,24 @@ struct Search<'a> {
 /// Fails if the archive can't be opened, or if a required object can't be read or replayed.
 pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     let archives = Archive::open(&args.location, &args.read, group)?;
-    let is_search = !args.command.is_empty()
-        || args.key.is_some()
-        || args.entry.is_some()
-        || args.since.or(args.until).is_some();
-    let wanted = args.entry.and_then(|entry| entry.shard);
-    if let Some(entry) = args.entry.filter(|entry| entry.shard.is_some()) {
+    let filter = &args.filter;
+    let is_search = !filter.is_empty() || args.values || args.json;
+    let wanted = filter.entry.and_then(|entry| entry.shard);
+    if let Some(entry) = filter.entry.filter(|entry| entry.shard.is_some()) {
         find(&archives, &entry, "entry")?;
     }
     let mut is_found = false;
     let mut end_ms = u64::MAX;
     for archive in archives.iter().filter(|archive| wanted.is_none_or(|shard| shard == archive.shard.id)) {
-        let listing = archive.list(args.start(), |_| true)?;
+        let listing = archive.list(filter.start(), |_| true)?;
         listing.corruption(archive).for_each(warn);
         let timelines = listing.timelines(|_| true);
         if is_search {
             for (timeline, catalog) in timelines.iter() {
                 let timeline = timelines.are_several().then_some(timeline);
-                is_found |= Search { args, archive, catalog, timeline, is_found: false }.run()?;
+                is_found |=
+                    Search { args, archive, catalog, timeline, names: Names::default(), is_found: false }
+                        .run()?;
             }
         } else {
             list_moments(archive, &timelines)?;
@@ -96,12 +98,12 @@ impl Search<'_> {
     /// Returns whether any write matches.
     fn run(mut self) -> Result<bool, Failure> {
         let mut segments = self.catalog.objects(Kind::Log).to_vec();
-        segments.retain(|segment| self.args.overlaps(segment.first, segment.last));
-        match &self.args.key {
+        segments.retain(|segment| self.args.filter.overlaps(segment.first, segment.last));
+        match &self.args.filter.key {
             None => self.read_requests(&segments)?,
-            Some(pattern) => {
+            Some(_) => {
                 for window in self.catalog.windows() {
-                    self.replay_effects(pattern, window, &segments)?;
+                    self.replay_effects(window, &segments)?;
                 }
             }
         }
@@ -110,13 +112,22 @@ impl Search<'_> {
 
     fn read_requests(&mut self, segments: &[Object]) -> Result<(), Failure> {
         let mut seen = Index(0);
+        let mut has_read_users = false;
         self.archive.for_each_segment("searching", segments, |object, read, progress| {
             let (_, segment) = read?;
             // The segments of two archivers overlap.
             for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
-                let writes = Write::all_of(entry);
-                if writes.is_empty() && self.args.overlaps(segment.moment(entry), segment.moment(entry)) {
+                let mut writes = Write::all_of(entry);
+                if writes.is_empty()
+                    && self.args.filter.overlaps(segment.moment(entry), segment.moment(entry))
+                {
                     self.check_supported(entry)?;
+                }
+                writes.retain(|write| write.matches(&self.args.filter));
+                // Only a base has the users' names, and many searches don't need them.
+                if !has_read_users && writes.iter().any(|write| !self.names.knows(&write.sender)) {
+                    has_read_users = true;
+                    self.read_users(segments)?;
                 }
                 self.print(segment.moment(entry), writes, progress)?;
             }
@@ -139,18 +150,31 @@ impl Search<'_> {
         })
     }
 
-    /// Replays the part of `window` covered by `segments`, printing writes to keys that match
-    /// `pattern`.
-    fn replay_effects(&mut self, pattern: &str, window: Window, segments: &[Object]) -> Result<(), Failure> {
+    /// Learns the names of all users that have existed during `segments`.
+    fn read_users(&mut self, segments: &[Object]) -> Result<(), Failure> {
+        let result = self.catalog.windows().into_iter().try_for_each(|window| {
+            let Some((plan, _)) = self.plan(window, segments)? else { return Ok(()) };
+            self.archive.replay_users(&plan, |users| self.names.learn(users)).map(drop)
+        });
+        match result {
+            Err(failure) if self.args.filter.users.is_empty() => {
+                warn(format_args!("some users are shown without their names: {failure}"));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    /// Plans the replay of the part of `window` that `segments` cover, and returns its first entry.
+    fn plan(&self, window: Window, segments: &[Object]) -> Result<Option<(Plan, Index)>, Failure> {
         let inside = || {
             let is_inside = move |last: Index| window.first.index < last && last <= window.last.index;
             segments.iter().filter(move |segment| is_inside(segment.last.index))
         };
         let (Some(first), Some(last)) = (inside().next(), inside().map(|segment| segment.last.index).max())
         else {
-            return Ok(());
+            return Ok(None);
         };
-        let archive = self.archive;
         let first = first.first.index;
         let is_start = |base: &&Object| base.last.index < first || base.last == window.first;
         let base = self
@@ -159,39 +183,59 @@ impl Search<'_> {
             .iter()
             .rfind(is_start)
             .expect("a window begins with a base backup");
-        let plan = self.catalog.plan_from(base, last).map_err(|refusal| archive.refusal(&refusal))?;
+        let plan = self.catalog.plan_from(base, last).map_err(|refusal| self.archive.refusal(&refusal))?;
+        Ok(Some((plan, first)))
+    }
+
+    /// Replays the part of `window` covered by `segments`, printing the writes that have changed a
+    /// key matching `--key`.
+    fn replay_effects(&mut self, window: Window, segments: &[Object]) -> Result<(), Failure> {
+        let Some((plan, first)) = self.plan(window, segments)? else { return Ok(()) };
+        let archive = self.archive;
+        let filter = &self.args.filter;
         let directory = temporary_directory()?;
-        let mut restoring = load_base(archive, base, directory.path())?;
-        let machine = &mut restoring.machine;
-        let effects = Effects::watch(pattern, machine);
-        replay(archive, &plan, OnCorruption::Warn, machine, |machine, _, entries, progress| {
+        let mut restoring = load_base(archive, &plan.base, directory.path())?;
+        replay(archive, &plan, OnCorruption::Warn, &mut restoring.machine, |machine, _, entries, progress| {
             let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
             machine.apply_all(earlier).map_err(not_applied)?;
             searched.iter().try_for_each(|entry| {
-                let writes = effects.apply(machine, entry).map_err(not_applied)?;
+                self.names.learn(machine.users());
+                let mut writes = effects::apply(machine, entry, filter)?;
+                writes.retain(|write| write.has_command(filter));
                 self.print(Moment::of(machine), writes, progress)
             })
         })
     }
 
-    /// Prints the writes from one entry that pass the filters.
-    fn print(&mut self, moment: Moment, mut writes: Vec<Write>, progress: &Progress) -> Result<(), Failure> {
-        let names = &self.args.command;
-        writes.retain(|write| names.is_empty() || names.iter().any(|name| write.command() == Some(name)));
-        if writes.is_empty() || !self.args.overlaps(moment, moment) {
+    /// Prints those writes of an entry that pass the filters on the time and the writer.
+    fn print(&mut self, moment: Moment, writes: Vec<Write>, progress: &Progress) -> Result<(), Failure> {
+        if !self.args.filter.overlaps(moment, moment) {
+            return Ok(());
+        }
+        let place = Place { archive: self.archive, moment, timeline: self.timeline };
+        let mut lines = String::new();
+        for write in writes {
+            let writer = self.names.writer(&write.sender);
+            if self.args.filter.has_writer(&writer) {
+                lines += &write.format(&place, &writer, self.args);
+                lines.push('\n');
+            }
+        }
+        if lines.is_empty() {
             return Ok(());
         }
         self.is_found = true;
-        let mut place = format!("{}  entry {}", time(moment.unix_ms), self.archive.qualify(moment.index));
-        if let Some(timeline) = self.timeline {
-            place += &format!("  timeline {}", self.archive.qualify(timeline));
-        }
-        let lines: String = writes.iter().map(|write| format!("{place}  {write}\n")).collect();
         progress.suspend(|| write_result(&[lines.as_bytes()]))
     }
 }
 
-impl HistoryArgs {
+impl FilterArgs {
+    fn is_empty(&self) -> bool {
+        let FilterArgs { since, until, users, proxies, databases, command, key, entry } = self;
+        (users.len() + proxies.len() + databases.len() + command.len() == 0)
+            && (since.or(*until).is_none() && key.is_none() && entry.is_none())
+    }
+
     /// Returns the target just before the start of the search range.
     fn start(&self) -> Target {
         match (self.entry, self.since) {
@@ -199,12 +243,5 @@ impl HistoryArgs {
             (None, Some(since)) => Target::Until(since.saturating_sub(1)),
             (None, None) => Target::BEGINNING,
         }
-    }
-
-    /// Whether the entries from `first` to `last` overlap the search range.
-    fn overlaps(&self, first: Moment, last: Moment) -> bool {
-        self.since.is_none_or(|since| since <= last.unix_ms)
-            && self.until.is_none_or(|until| first.unix_ms <= until)
-            && self.entry.is_none_or(|entry| (first.index.0..=last.index.0).contains(&entry.number))
     }
 }

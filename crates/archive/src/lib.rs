@@ -23,7 +23,7 @@
 //! - [`compression`] and the optional [`encryption`] transform objects before they are stored.
 //! - [`archive`] reads and verifies one shard's objects, and [`archiver`] writes them.
 //! - [`selection`] restores shards to a point in time.
-//! - [`history`] and [`verify`] implement the commands of the same names.
+//! - [`history`], [`undo`] and [`verify`] implement the commands of the same names.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -44,6 +44,10 @@ mod restore;
 
 pub mod selection;
 
+mod writer;
+
 pub mod history;
+
+pub mod undo;
 
 pub mod verify;

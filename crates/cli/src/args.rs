@@ -21,7 +21,7 @@ use clap::{
     builder::BoolishValueParser,
     error::{ContextKind, ErrorKind},
 };
-use pontoon_archive::args::HistoryArgs;
+use pontoon_archive::args::{HistoryArgs, UndoArgs};
 use pontoon_cli_support::{
     args::{CallArgs, ClientArgs},
     login::{self, PasswordArgs},
@@ -134,7 +134,9 @@ pub enum Command {
     /// Continuously archive writes to S3 or a directory
     Archive(Box<ArchiveArgs>),
     /// List an archive's restorable time ranges, or search it for a request
-    History(HistoryArgs),
+    History(Box<HistoryArgs>),
+    /// Reverse selected writes in the running cluster, without touching anyone else's
+    Undo(Box<UndoArgs>),
     /// Verify a backup, an archive, or a stopped server's data directory
     Verify(VerifyArgs),
     /// Create a new cluster from a backup, or from any point in time in an archive

@@ -83,6 +83,7 @@ fn main() -> ExitCode {
         Command::Backup(args) => backup::run(args),
         Command::Archive(args) => archive::run(&args),
         Command::History(args) => pontoon_archive::history::run(&args, pontoon_server::GROUP),
+        Command::Undo(args) => pontoon_archive::undo::run(&args, pontoon_server::GROUP),
         Command::Verify(args) => directories::verify(args),
         Command::Restore(args) => directories::restore(args),
         Command::Import(args) if args.finish => process::signals::listen()

@@ -18,13 +18,14 @@ use pontoon_cli_support::terminal::{
 use pontoon_kv::{Database, EXPIRY_STREAM, glob};
 use pontoon_resp::{ErrorCode, Reply};
 
-use self::{
-    staging::Staging,
-    target::{Pending, Target},
+pub use self::{
+    staging::{STAGING_PREFIX, Staging, staging_name},
+    target::{Pending, Target, batch},
 };
+pub use crate::reader::{Words, on_key, quoted};
 use crate::{
     args::CopyArgs,
-    reader::{Head, Reader, on_key, quoted},
+    reader::{Head, Reader},
     scan::Scanner,
     source::Source,
     timers::{self, Mark},
@@ -192,7 +193,7 @@ impl Copier<'_> {
             self.count(key, Outcome::Exists);
             return Ok(());
         }
-        let mut staging = Staging::new(&mut self.target, key, self.progress);
+        let mut staging = Staging::new(&mut self.target, key, staging_name(key), self.progress);
         let mut failures = scanner.read_pages(slice::from_ref(found), &[staging.name()], &mut staging)?;
         // If the key expired while it was being read, its pages just end early without an error.
         if scanner.is_gone(key)? {

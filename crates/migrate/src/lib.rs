@@ -8,6 +8,8 @@
 //! - [`compare`] verifies that a cluster matches its source.
 //! - [`export`] writes a cluster's data to an RDB file.
 //!
+//! `pontoon undo` reads old values through [`local`], and writes them with the parts of [`copy`].
+//!
 //! Their integration tests run the binary, so they are in the `cli` crate.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
@@ -30,6 +32,8 @@ mod scan;
 pub mod import;
 
 pub mod copy;
+
+pub mod local;
 
 pub mod compare;
 

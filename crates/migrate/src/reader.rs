@@ -21,7 +21,7 @@ use pontoon_cli_support::{
     terminal::failure::Failure,
 };
 use pontoon_kv::ValueType;
-use pontoon_resp::{ErrorCode, Reply, cluster::SlotRange, encode_request};
+use pontoon_resp::{ErrorCode, Protocol, Reply, ReplyParser, cluster::SlotRange, encode, encode_request};
 
 pub(crate) use self::commands::CommandInfo;
 use crate::source::Source;
@@ -37,7 +37,7 @@ const PIPELINE_BYTES: usize = 32 << 10;
 const SCAN_COUNT: &str = "500";
 
 /// A request: the command's name, and its arguments.
-pub(crate) type Words = Vec<Bytes>;
+pub type Words = Vec<Bytes>;
 
 type Connected = Result<Reader, Failure>;
 
@@ -56,7 +56,12 @@ pub(crate) struct Reader {
 enum Side {
     Source(Connection),
     Pontoon(ShardClient),
+    /// A state in this process, and its Unix time in milliseconds.
+    Local(Execute, i64),
 }
+
+/// Executes a read on a state in this process.
+pub(crate) type Execute = Box<dyn FnMut(&[Bytes]) -> Result<Reply, Failure> + Send>;
 
 /// The type and the expiry of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,6 +141,15 @@ impl Reader {
         Ok(Reader::new("Pontoon".to_string(), Side::Pontoon(client)))
     }
 
+    pub(crate) fn of_local(execute: Execute, unix_ms: i64) -> Reader {
+        Reader::new("the archived state".to_string(), Side::Local(execute, unix_ms))
+    }
+
+    /// The Unix time in milliseconds of a state whose clock stands still.
+    pub(crate) fn frozen_ms(&self) -> Option<i64> {
+        if let Side::Local(_, unix_ms) = self.side { Some(unix_ms) } else { None }
+    }
+
     fn new(name: String, side: Side) -> Reader {
         Reader { name, side, database: 0, has_exact_expiries: true, has_field_expiries: true }
     }
@@ -146,6 +160,10 @@ impl Reader {
         requests: impl IntoIterator<Item = Words>,
         mut take: impl FnMut(usize, Reply) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
+        if let Side::Local(execute, _) = &mut self.side {
+            let mut requests = requests.into_iter().enumerate();
+            return requests.try_for_each(|(index, request)| take(index, as_resp2(&execute(&request)?)?));
+        }
         let mut requests = requests.into_iter().peekable();
         let mut index = 0;
         while requests.peek().is_some() {
@@ -189,6 +207,7 @@ impl Reader {
                 });
                 reply.map_err(|round| lost(&round))
             }
+            Side::Local(..) => unreachable!("a local state has no connection"),
         }
     }
 
@@ -318,6 +337,13 @@ impl Reader {
     }
 }
 
+/// Returns a reply in the form in which a connection would deliver it.
+fn as_resp2(reply: &Reply) -> Result<Reply, Failure> {
+    let mut encoded = BytesMut::new();
+    encode(reply, Protocol::Resp2, &mut encoded);
+    Ok(ReplyParser::default().parse(&mut encoded).map_err(Failure::new)?.expect("the reply is complete"))
+}
+
 pub(crate) const LIST_LIBRARIES: [&str; 3] = ["FUNCTION", "LIST", "WITHCODE"];
 
 /// The code of each function library, by its name.
@@ -360,7 +386,7 @@ pub(crate) fn words(texts: &[&str]) -> Words {
 }
 
 /// Returns a request. `command` may include a subcommand.
-pub(crate) fn on_key(command: &'static str, key: &Bytes, rest: &[&[u8]]) -> Words {
+pub fn on_key(command: &'static str, key: &Bytes, rest: &[&[u8]]) -> Words {
     let rest = rest.iter().map(|word| Bytes::copy_from_slice(word));
     command.split(' ').map(Bytes::from).chain([key.clone()]).chain(rest).collect()
 }
@@ -406,7 +432,7 @@ pub(crate) fn scanned(reply: Reply) -> Option<(Option<Bytes>, Vec<Bytes>)> {
 }
 
 /// Returns a key for a message: in quotes, escaped, and shortened.
-pub(crate) fn quoted(key: &[u8]) -> String {
+pub fn quoted(key: &[u8]) -> String {
     const BYTES_MAX: usize = 100;
     let ellipsis = if key.len() > BYTES_MAX { "..." } else { "" };
     format!("\"{}\"{ellipsis}", key[..key.len().min(BYTES_MAX)].escape_ascii())

@@ -192,6 +192,11 @@ impl Scanner<'_> {
         Ok(Scanner { reader, progress, trusts_dump, losses: Losses::new() })
     }
 
+    /// Like [`Scanner::new`], for a reader that is known to be Pontoon's.
+    pub(crate) fn of_pontoon(reader: Reader, progress: &Progress) -> Scanner<'_> {
+        Scanner { reader, progress, trusts_dump: true, losses: Losses::new() }
+    }
+
     fn lose(&mut self, loss: Loss, text: impl Display) {
         self.losses.insert(loss);
         self.progress.println(&format!("warning: {text}"));

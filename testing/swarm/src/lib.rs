@@ -29,7 +29,7 @@ mod waste;
 
 pub use generator::{Generator, Words};
 pub use grammar::Syntax;
-pub use pontoon_random::{Rng, scaled, short_or_long};
+pub use pontoon_random::{Rng, for_seeds, scaled, setting, short_or_long};
 pub use repetition::Repetition;
 pub use run::{Run, exceeds_limit, in_parallel, seeds};
 #[cfg(feature = "fuzz")]

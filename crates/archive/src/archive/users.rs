@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pontoon_archive_rules::{Chain, ChainError, Target};
+use pontoon_archive_rules::{Chain, ChainError, Plan, Target};
 use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
@@ -22,21 +22,34 @@ impl Archive {
         let archive = Archive { timeline: None, ..self.clone() };
         let timelines = archive.list(Target::Newest, |_| true)?.timelines(|_| true);
         let plan = timelines.plan(Target::Newest).map_err(|refusal| archive.refusal(&refusal))?;
+        archive.replay_users(&plan, |_| {})
+    }
+
+    /// Visits the users at a plan's base and after each of its entries, and returns the last ones.
+    pub(crate) fn replay_users(
+        &self,
+        plan: &Plan,
+        mut visit: impl FnMut(&Arc<Users>),
+    ) -> Result<Arc<Users>, Failure> {
         let progress = Progress::new("reading users", Some(plan.base.bytes), Unit::Bytes);
-        let state = archive.base(&plan.base, &progress)?.into_admin_state();
-        let mut state = state.map_err(|error| archive.refuse_base(&plan.base, error))?;
+        let state = self.base(&plan.base, &progress)?.into_admin_state();
+        let mut state = state.map_err(|error| self.refuse_base(&plan.base, error))?;
         drop(progress);
-        let mut chain = Chain::new(&plan);
+        let mut chain = Chain::new(plan);
+        visit(state.machine().users());
         // Another archiver's copy may replace an unreadable segment.
         let mut skipped = None;
-        archive.for_each_segment("reading users", &plan.segments, |object, read, _| {
+        self.for_each_segment("reading users", &plan.segments, |object, read, _| {
             match read {
                 Ok((_, segment)) => match chain.add(&segment) {
                     Ok(entries) => {
-                        state.apply(entries).map_err(|error| archive.cannot_read(object, error))?
+                        for entry in entries.chunks(1) {
+                            state.apply(entry).map_err(|error| self.cannot_read(object, error))?;
+                            visit(state.machine().users());
+                        }
                     }
                     Err(ChainError::Hole(_)) if skipped.is_some() => {}
-                    Err(error) => return Err(archive.refuse(object, error)),
+                    Err(error) => return Err(self.refuse(object, error)),
                 },
                 Err(error) => skipped = Some(error),
             }

@@ -22,7 +22,10 @@ pub const HEADINGS: &[(&str, &[&str])] = &[
             "reset-clock",
         ],
     ),
-    ("Backup", &["backup", "archive", "history", "verify", "restore", "copy", "inspect", "recover", "meet"]),
+    (
+        "Backup",
+        &["backup", "archive", "history", "undo", "verify", "restore", "copy", "inspect", "recover", "meet"],
+    ),
     ("Migration", &["import", "compare", "export"]),
     ("Other", &["bench", "completions"]),
 ];

@@ -5,6 +5,7 @@ mod faults;
 mod moments;
 mod monitoring;
 mod timelines;
+mod undo;
 
 use std::{
     fs::{self, File},

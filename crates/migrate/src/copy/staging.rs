@@ -11,10 +11,10 @@ use pontoon_resp::{Reply, cluster::Slot};
 
 use super::{
     Outcome,
-    target::{Pending, Target},
+    target::{Pending, Target, batch},
 };
 use crate::{
-    reader::{Words, on_key, quoted, words},
+    reader::{Words, on_key, quoted},
     scan::Commands,
 };
 
@@ -22,8 +22,11 @@ use crate::{
 /// itself.
 const LIFETIME_SECONDS: &[u8] = b"3600";
 
+/// The beginning of the name of every temporary key.
+pub const STAGING_PREFIX: &str = "pontoon-copy:";
+
 /// A temporary key in the same slot as the destination key.
-pub(super) struct Staging<'a> {
+pub struct Staging<'a> {
     target: &'a mut Target,
     key: &'a Bytes,
     name: Bytes,
@@ -41,13 +44,18 @@ enum State {
     Broken(String),
 }
 
+/// Returns a random name in the slot of `key`.
+pub fn staging_name(key: &[u8]) -> Bytes {
+    // The key itself may be too long for a tag, or contain a brace.
+    let slot = Slot::of(key);
+    let mut tags = (0..u32::MAX).map(|number| number.to_string());
+    let tag = tags.find(|tag| Slot::of(tag.as_bytes()) == slot).expect("each slot has a number");
+    format!("{STAGING_PREFIX}{{{tag}}}:{}", random_hex::<8>()).into()
+}
+
 impl<'a> Staging<'a> {
-    pub(super) fn new(target: &'a mut Target, key: &'a Bytes, progress: &'a Progress) -> Staging<'a> {
-        // The key itself may be too long for a tag, or contain a brace.
-        let slot = Slot::of(key);
-        let mut tags = (0..u32::MAX).map(|number| number.to_string());
-        let tag = tags.find(|tag| Slot::of(tag.as_bytes()) == slot).expect("each slot has a number");
-        let name = format!("pontoon-copy:{{{tag}}}:{}", random_hex::<8>()).into();
+    /// Prepares to build the value of `key` under its [`staging_name`].
+    pub fn new(target: &'a mut Target, key: &'a Bytes, name: Bytes, progress: &'a Progress) -> Staging<'a> {
         Staging {
             target,
             key,
@@ -61,6 +69,30 @@ impl<'a> Staging<'a> {
 
     pub(super) fn name(&self) -> Bytes {
         self.name.clone()
+    }
+
+    /// Adds a command that builds a part of the value.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unreachable.
+    pub fn push(&mut self, request: Words) -> Result<(), Failure> {
+        self.pending.push(request).map_or(Ok(()), |full| self.write(full))
+    }
+
+    /// Writes the remaining commands, and leaves the renaming to the caller. Returns whether the
+    /// temporary key exists, or the reason why the cluster has refused a part.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unreachable.
+    pub fn finish(mut self) -> Result<Result<bool, String>, Failure> {
+        let rest = mem::take(&mut self.pending);
+        self.write(rest)?;
+        Ok(match self.state {
+            State::Broken(reason) => Err(reason),
+            state => Ok(state == State::Growing),
+        })
     }
 
     /// Atomically sets the expiry time, in Unix milliseconds, and renames the value to its final
@@ -98,12 +130,7 @@ impl<'a> Staging<'a> {
         }
         commands.insert(0, on_key("EXISTS", &self.name, &[]));
         commands.push(on_key("EXPIRE", &self.name, &[LIFETIME_SECONDS]));
-        let mut batch = words(&["BATCH", &commands.len().to_string()]);
-        for command in commands {
-            batch.push(command.len().to_string().into());
-            batch.extend(command);
-        }
-        let replies = match self.target.execute(self.key, &[batch])?.remove(0) {
+        let replies = match self.target.execute(self.key, &[batch(commands)])?.remove(0) {
             Reply::Array(replies) => replies,
             refusal => vec![refusal],
         };
@@ -122,6 +149,6 @@ impl<'a> Staging<'a> {
 
 impl Commands for Staging<'_> {
     fn put(&mut self, request: Words) -> Result<(), Failure> {
-        self.pending.push(request).map_or(Ok(()), |full| self.write(full))
+        self.push(request)
     }
 }

@@ -16,7 +16,8 @@ use pontoon_cli_support::{
     },
     terminal::failure::Failure,
 };
-use pontoon_resp::{ErrorCode, Reply, encode_request};
+use pontoon_kv::SessionId;
+use pontoon_resp::{ErrorCode, Reply, encode_request, parse_integer};
 
 use crate::reader::{Words, select, text, words};
 
@@ -31,23 +32,30 @@ const REQUESTS_MAX: usize = 256;
 const WORDS_MAX: usize = 8 << 10;
 const BYTES_MAX: usize = 1 << 20;
 
-pub(super) struct Target {
+/// The shards of a running cluster.
+pub struct Target {
     /// In the order of their slots.
     shards: Vec<(Shard, ShardClient)>,
     /// The database of the next requests.
-    pub(super) database: u64,
+    pub database: u64,
 }
 
 /// A batch of requests. It can only exceed the limits if it consists of a single request.
 #[derive(Default)]
-pub(super) struct Pending {
-    pub(super) requests: Vec<Words>,
+pub struct Pending {
+    /// The requests, in the order in which they were added.
+    pub requests: Vec<Words>,
     pub(super) bytes: usize,
     words: usize,
 }
 
 impl Target {
-    pub(super) fn connect(client: &ClientArgs) -> Result<Target, Failure> {
+    /// Finds the cluster's shards.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no server answers.
+    pub fn connect(client: &ClientArgs) -> Result<Target, Failure> {
         let found =
             shards::find(&client.servers, &client.pinned_access()?, Instant::now() + CONNECT_TIMEOUT)?;
         Ok(Target {
@@ -56,8 +64,13 @@ impl Target {
         })
     }
 
+    /// Returns the shards in the order of their slots.
+    pub fn shards(&self) -> impl Iterator<Item = &Shard> {
+        self.shards.iter().map(|(shard, _)| shard)
+    }
+
     /// Returns the index of the shard that owns `key`.
-    pub(super) fn owner(&self, key: &[u8]) -> usize {
+    pub fn owner(&self, key: &[u8]) -> usize {
         self.shards.iter().position(|(shard, _)| shard.owns(self.database, key)).unwrap_or(0)
     }
 
@@ -65,22 +78,46 @@ impl Target {
     /// reply had no effect.
     ///
     /// Each call opens its own session, because a session could expire between two matching keys.
-    pub(super) fn execute(&mut self, key: &[u8], requests: &[Words]) -> Result<Vec<Reply>, Failure> {
-        let session = match self.exchange(key, &[words(&["SESSION", "OPEN"])])?.remove(0) {
-            Reply::Error(error) => return Err(Failure::new(with_advice(&error))),
-            reply => text(reply).ok_or_else(|| Failure::new("the cluster didn't open a session"))?,
-        };
-        let once = |(seq, request): (u64, &Words)| {
-            [&["ONCE".into(), session.clone(), seq.to_string().into(), "1".into()], &request[..]].concat()
-        };
-        let replies = self.exchange(key, &(1..).zip(requests).map(once).collect::<Vec<_>>())?;
-        self.exchange(key, &[vec!["SESSION".into(), "CLOSE".into(), session]])?;
-        Ok(replies)
+    ///
+    /// # Errors
+    ///
+    /// Fails if the shard is unreachable, in which case any of the requests may have been executed.
+    pub fn execute(&mut self, key: &[u8], requests: &[Words]) -> Result<Vec<Reply>, Failure> {
+        self.execute_on(self.owner(key), requests).map(|(_, replies)| replies)
     }
 
-    /// Sends each request until it has a final reply.
-    fn exchange(&mut self, key: &[u8], requests: &[Words]) -> Result<Vec<Reply>, Failure> {
-        let owner = self.owner(key);
+    /// Like [`Target::execute`], on the shard with this index. Also returns the session, whose end
+    /// marks this moment in the shard's log.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Target::execute`].
+    pub fn execute_on(
+        &mut self,
+        owner: usize,
+        requests: &[Words],
+    ) -> Result<(SessionId, Vec<Reply>), Failure> {
+        let session = match self.exchange(owner, &[words(&["SESSION", "OPEN"])])?.remove(0) {
+            Reply::Error(error) => return Err(Failure::new(with_advice(&error))),
+            reply => text(reply).as_deref().and_then(parse_integer),
+        };
+        let session = session.ok_or_else(|| Failure::new("the cluster didn't open a session"))?;
+        let id = Bytes::from(session.to_string());
+        let once = |(seq, request): (u64, &Words)| {
+            [&["ONCE".into(), id.clone(), seq.to_string().into(), "1".into()], &request[..]].concat()
+        };
+        let replies = self.exchange(owner, &(1..).zip(requests).map(once).collect::<Vec<_>>())?;
+        self.exchange(owner, &[vec!["SESSION".into(), "CLOSE".into(), id]])?;
+        Ok((SessionId(session.cast_unsigned()), replies))
+    }
+
+    /// Sends each request to the shard with this index until it has a final reply. So the requests
+    /// must be safe to repeat.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Target::execute`].
+    pub fn exchange(&mut self, owner: usize, requests: &[Words]) -> Result<Vec<Reply>, Failure> {
         let mut replies = Vec::new();
         let work = |mut attempt: Attempt| {
             select(attempt.connection, self.database, attempt.deadline)?;
@@ -99,12 +136,22 @@ impl Target {
         };
         self.shards[owner].1.retry(REPLY_TIMEOUT, PATIENCE, work).map_err(|round| {
             Failure::new(format_args!(
-                "the copy was interrupted, and the last keys may or may not have been written ({round}): \
+                "the command was interrupted, and the last keys may or may not have been written ({round}): \
                  check `pontoon status`, and run the same command again"
             ))
         })?;
         Ok(replies)
     }
+}
+
+/// Returns the request that executes `commands` atomically.
+pub fn batch(commands: Vec<Words>) -> Words {
+    let mut batch = words(&["BATCH", &commands.len().to_string()]);
+    for command in commands {
+        batch.push(command.len().to_string().into());
+        batch.extend(command);
+    }
+    batch
 }
 
 /// Whether a request must be retried, or an earlier attempt may have executed it.
@@ -117,7 +164,7 @@ fn is_undecided(request: &Words, error: &str) -> bool {
 
 impl Pending {
     /// Adds a request. If it doesn't fit, starts a new batch and returns the full one.
-    pub(super) fn push(&mut self, request: Words) -> Option<Pending> {
+    pub fn push(&mut self, request: Words) -> Option<Pending> {
         let bytes = request.iter().map(Bytes::len).sum::<usize>();
         let fits = self.requests.len() < REQUESTS_MAX
             && self.words + request.len() <= WORDS_MAX

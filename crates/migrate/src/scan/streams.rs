@@ -42,12 +42,15 @@ pub(crate) fn copy(
 ) -> Result<Option<String>, Failure> {
     let mut outline = Outline::default();
     let mut failure = None;
+    let frozen_ms = scanner.reader.frozen_ms();
     pages::read(&mut scanner.reader, slice::from_ref(from), [(0, Step::Facts)], |_, part| {
         match part {
             Part::Facts(facts) => outline.facts = Some(facts),
             Part::Groups(groups) => outline.groups = groups,
             Part::Consumers(group, names) => outline.consumers.push((group, names)),
-            Part::Pending(group, pending) => outline.pending.push((group, now_ms(), pending)),
+            Part::Pending(group, pending) => {
+                outline.pending.push((group, frozen_ms.unwrap_or_else(now_ms), pending))
+            }
             Part::Failed(reason) => failure = Some(reason),
             part => unreachable!("the outline of a stream has no {part:?}"),
         }

@@ -1,0 +1,137 @@
+//! What `pontoon undo` knows about one key.
+
+use bytes::Bytes;
+use pontoon_kv::{Database, Encoding, Reply};
+
+/// A key that a selected write has changed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Record {
+    pub(super) database: Database,
+    pub(super) key: Bytes,
+    /// The keys of a group are restored together or not at all.
+    pub(super) group: u64,
+    /// The place in the log of the first selected write of the key.
+    pub(super) origin: u64,
+    /// The state before that write.
+    pub(super) image: Image,
+    /// That state's expiry, in Unix milliseconds.
+    pub(super) expiry_ms: Option<u64>,
+    /// The first reason to leave the key alone.
+    pub(super) conflict: Option<String>,
+    /// The place in the log at which an undo has restored the image.
+    pub(super) undone_at: Option<u64>,
+    /// Whether the image's temporary key has been built.
+    pub(super) is_staged: bool,
+    pub(super) outcome: Outcome,
+}
+
+/// An old value. The ledger holds its commands under the id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Image {
+    Missing,
+    /// The only command has one word, which is the result of `DUMP`.
+    Dump(u64),
+    /// The commands build the value under this temporary name.
+    Pages(u64, Bytes),
+    Unreadable(String),
+}
+
+/// The decision about a key. In a dry run, it's what would be done.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// Undecided, because the key may have changed after the end of the archive.
+    Open,
+    Restored,
+    Deleted,
+    /// The old value's TTL has passed, so the key was deleted or left missing.
+    Expired,
+    /// The key is missing as before, or an earlier undo has restored it.
+    Unneeded,
+    /// The key was left alone for this reason.
+    Conflict(String),
+    Failed(String),
+}
+
+impl Record {
+    /// Whether the key has yet to be decided.
+    pub(super) fn is_open(&self) -> bool {
+        self.outcome == Outcome::Open && self.undone_at.is_none()
+    }
+
+    pub(super) fn staging_name(&self) -> Option<&Bytes> {
+        if let Image::Pages(_, name) = &self.image { Some(name) } else { None }
+    }
+
+    /// The encoding never outlives the process, so it has no version.
+    pub(super) fn encode(&self) -> Bytes {
+        let number = |number: u64| Reply::Integer(number.cast_signed());
+        let text = |text: &str| Reply::Bytes(text.to_string().into());
+        let image = match &self.image {
+            Image::Missing => Reply::Nil,
+            Image::Dump(id) => number(*id),
+            Image::Pages(id, name) => Reply::Array(vec![number(*id), Reply::Bytes(name.clone())]),
+            Image::Unreadable(reason) => text(reason),
+        };
+        let (outcome, reason) = match &self.outcome {
+            Outcome::Open => (0, ""),
+            Outcome::Restored => (1, ""),
+            Outcome::Deleted => (2, ""),
+            Outcome::Expired => (3, ""),
+            Outcome::Unneeded => (4, ""),
+            Outcome::Conflict(reason) => (5, reason.as_str()),
+            Outcome::Failed(reason) => (6, reason.as_str()),
+        };
+        let fields = vec![
+            number(self.database.number().into()),
+            Reply::Bytes(self.key.clone()),
+            number(self.group),
+            number(self.origin),
+            image,
+            self.expiry_ms.map_or(Reply::Nil, number),
+            self.conflict.as_deref().map_or(Reply::Nil, text),
+            self.undone_at.map_or(Reply::Nil, number),
+            number(self.is_staged.into()),
+            number(outcome),
+            text(reason),
+        ];
+        Reply::Array(fields).encode()
+    }
+
+    pub(super) fn decode(encoded: Bytes) -> Option<Record> {
+        let number =
+            |field: &Reply| if let Reply::Integer(n) = field { Some(n.cast_unsigned()) } else { None };
+        let bytes = |field: &Reply| if let Reply::Bytes(bytes) = field { Some(bytes.clone()) } else { None };
+        let text = |field: &Reply| String::from_utf8(bytes(field)?.into()).ok();
+        let Reply::Array(fields) = Reply::decode(encoded).ok()? else { return None };
+        let [database, key, group, origin, image, expiry_ms, conflict, undone_at, is_staged, outcome, reason] =
+            &fields[..]
+        else {
+            return None;
+        };
+        Some(Record {
+            database: Database::new(number(database)?.try_into().ok()?)?,
+            key: bytes(key)?,
+            group: number(group)?,
+            origin: number(origin)?,
+            image: match image {
+                Reply::Nil => Image::Missing,
+                Reply::Integer(_) => Image::Dump(number(image)?),
+                Reply::Array(parts) => Image::Pages(number(parts.first()?)?, bytes(parts.get(1)?)?),
+                reason => Image::Unreadable(text(reason)?),
+            },
+            expiry_ms: number(expiry_ms),
+            conflict: text(conflict),
+            undone_at: number(undone_at),
+            is_staged: number(is_staged)? == 1,
+            outcome: match number(outcome)? {
+                0 => Outcome::Open,
+                1 => Outcome::Restored,
+                2 => Outcome::Deleted,
+                3 => Outcome::Expired,
+                4 => Outcome::Unneeded,
+                5 => Outcome::Conflict(text(reason)?),
+                _ => Outcome::Failed(text(reason)?),
+            },
+        })
+    }
+}

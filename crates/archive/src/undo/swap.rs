@@ -1,0 +1,106 @@
+//! Builds the request that restores some keys atomically, provided that they haven't changed.
+
+use bytes::Bytes;
+use pontoon_kv::{Reply, trace};
+use pontoon_migrate::copy::{Words, batch, on_key};
+
+use crate::writer::label;
+
+/// Defines a digest of a stream's consumer groups, including their counts of pending entries and
+/// the time at which each consumer was last active. As in Redis, reading, claiming and
+/// acknowledging entries doesn't count as a change for `WATCH`, so `UNCHANGED` misses them too.
+const DIGEST: &str = "local function digest(key) \
+    return redis.sha1hex(cjson.encode(redis.pcall('XINFO', 'STREAM', key, 'FULL', 'COUNT', 1))) end ";
+
+/// The arguments are a digest or an empty string for each key, followed by counted commands.
+const CHECK_AND_RUN: &str = "for i, key in ipairs(KEYS) do \
+    if ARGV[i] ~= '' and ARGV[i] ~= digest(key) then return false end end \
+    local at = #KEYS + 1 \
+    while at <= #ARGV do local last = at + tonumber(ARGV[at]) \
+    redis.call(unpack(ARGV, at + 1, last)) at = last + 1 end \
+    return 1";
+
+/// The state that a key must still have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Version {
+    /// The argument of `UNCHANGED`. 0 only requires that the key is missing.
+    pub(super) revision: i64,
+    /// Set for a stream.
+    pub(super) digest: Option<Bytes>,
+}
+
+#[derive(Default)]
+pub(super) struct Swap {
+    /// The keys that it uses, with any conditions on them.
+    keys: Vec<(Bytes, Option<Version>)>,
+    commands: Vec<Words>,
+    labels: Vec<Words>,
+    pub(super) bytes: usize,
+}
+
+/// The result of a [`Swap`].
+pub(super) enum Verdict {
+    Done,
+    /// A condition didn't hold, so nothing was changed.
+    Changed,
+    Refused(String),
+}
+
+/// Returns the read whose reply is the [digest](Version::digest) of a stream.
+pub(super) fn read_digest(key: &Bytes) -> Words {
+    vec!["EVAL_RO".into(), format!("{DIGEST}return digest(KEYS[1])").into(), "1".into(), key.clone()]
+}
+
+impl Version {
+    pub(super) fn is_missing(&self) -> bool {
+        self.revision == 0 || trace::is_missing(self.revision)
+    }
+}
+
+impl Swap {
+    pub(super) fn add_key(&mut self, key: &Bytes, condition: Option<Version>) {
+        self.bytes += 2 * key.len();
+        self.keys.push((key.clone(), condition));
+    }
+
+    /// Adds the commands that return a key to its state before the request at `origin`.
+    pub(super) fn add_commands(&mut self, key: &Bytes, origin: u64, commands: Vec<Words>) {
+        self.bytes += key.len() + commands.iter().flatten().map(Bytes::len).sum::<usize>();
+        self.commands.extend(commands);
+        self.labels.push(label(key, origin));
+    }
+
+    /// Returns `None` if there is nothing to change.
+    pub(super) fn into_request(self) -> Option<Words> {
+        let Swap { keys, mut commands, labels, .. } = self;
+        if commands.is_empty() {
+            return None;
+        }
+        let digest = |(_, version): &(Bytes, Option<Version>)| version.as_ref()?.digest.clone();
+        if keys.iter().any(|key| digest(key).is_some()) {
+            let mut script: Words =
+                vec!["EVAL".into(), format!("{DIGEST}{CHECK_AND_RUN}").into(), keys.len().to_string().into()];
+            script.extend(keys.iter().map(|(key, _)| key.clone()));
+            script.extend(keys.iter().map(|key| digest(key).unwrap_or_default()));
+            // Without its name and count, a batch is a list of counted commands.
+            script.extend(batch(commands).into_iter().skip(2));
+            commands = vec![script];
+        }
+        let conditions = keys.iter().filter_map(|(key, version)| {
+            Some(on_key("UNCHANGED", key, &[version.as_ref()?.revision.to_string().as_bytes()]))
+        });
+        Some(batch(conditions.chain(commands).chain(labels).collect()))
+    }
+}
+
+impl Verdict {
+    pub(super) fn of(reply: Reply) -> Verdict {
+        let replies = if let Reply::Array(replies) = reply { replies } else { vec![reply] };
+        let failure = replies.into_iter().find_map(|reply| match reply {
+            Reply::Nil => Some(Verdict::Changed),
+            Reply::Error(error) => Some(Verdict::Refused(error.into_owned())),
+            _ => None,
+        });
+        failure.unwrap_or(Verdict::Done)
+    }
+}

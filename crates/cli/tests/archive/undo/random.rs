@@ -1,0 +1,333 @@
+//! Checks `pontoon undo` against a model, which learns each write's effects by reading the cluster.
+//!
+//! Two proxies send random writes while leaders are killed. Then those of one proxy are undone,
+//! while the other keeps writing, another leader dies, and `undo` itself is killed and repeated.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{BufRead, BufReader},
+    process::Stdio,
+    thread,
+    time::Duration,
+};
+
+use nix::sys::signal::Signal;
+use pontoon_resp::Reply;
+use pontoon_swarm::{Rng, for_seeds, setting, short_or_long};
+
+use super::{Scene, ask_all, conflicts, send_each, words};
+use crate::support::{Cluster, Connection, Process, proxy::Proxy};
+
+/// A database and a key's number.
+type Key = (u64, u64);
+
+/// Runs each argument as a command. An error or a nil becomes 0, and any other reply 1.
+const SCRIPT: &str = "local results = {} for i, line in ipairs(ARGV) do local words = {} \
+    for word in line:gmatch('%S+') do words[#words + 1] = word end \
+    local reply = redis.pcall(unpack(words)) \
+    results[i] = (reply and not (type(reply) == 'table' and reply.err)) and 1 or 0 end return results";
+
+const CONSUMERS: [&str; 4] = ["LPOP", "SPOP", "ZPOPMIN", "XREADGROUP"];
+
+/// A key that the bad proxy has changed.
+struct Damaged {
+    before: String,
+    group: usize,
+    is_contested: bool,
+}
+
+struct Model {
+    reader: Connection,
+    keys: Vec<Key>,
+    damaged: BTreeMap<Key, Damaged>,
+    groups: usize,
+}
+
+/// Commands for one database, each with the keys that it may change.
+struct Request {
+    database: u64,
+    commands: Vec<(String, Vec<Key>)>,
+}
+
+#[test]
+fn undo_agrees_with_a_model_despite_concurrent_writers_and_crashes() {
+    for_seeds(0..setting("PONTOON_SEEDS").unwrap_or(short_or_long(2, 40)), run);
+}
+
+fn run(seed: u64) {
+    let rng = &mut Rng::new(seed);
+    let mut scene = Scene::start(Cluster::start(3, &[]), &[]);
+    let proxies = [(); 2].map(|()| Proxy::start(&scene.cluster, &[]));
+    let bad_id = scene.id_of(&proxies[1]);
+    let [mut good, mut bad] = proxies.each_ref().map(Proxy::connect);
+    let count = rng.within((16, 48));
+    let keys: Vec<Key> =
+        (0..2).flat_map(|database| (0..count).map(move |number| (database, number))).collect();
+    let mut model =
+        Model { reader: proxies[0].connect(), keys: keys.clone(), damaged: BTreeMap::new(), groups: 0 };
+    for key in &keys {
+        if !rng.one_in(5) {
+            Request { database: key.0, commands: grow(rng, *key) }.send(rng, &mut good);
+        }
+    }
+    let since = scene.now();
+    let good_share = *rng.pick(&[0.1, 0.2, 0.4]);
+    let writes = rng.within((count, 2 * count));
+    let crash_at = rng.below(2 * writes);
+    for number in 0..writes {
+        if number == crash_at {
+            kill_leader(&mut scene.cluster);
+        }
+        let is_bad = number == 0 || !rng.chance(good_share);
+        let request = if number == 0 { Request::set((0, 0)) } else { Request::draw(rng, count) };
+        model.execute(&request, is_bad, || request.send(rng, if is_bad { &mut bad } else { &mut good }));
+    }
+    let left: BTreeMap<Key, String> = keys.iter().map(|key| (*key, model.value(*key))).collect();
+
+    let flags = ["--proxy", &bad_id, "--apply"];
+    let raced: Vec<Key> = keys.iter().copied().filter(|_| rng.one_in(12)).collect();
+    let mut first = Process::spawn(scene.command(&since, &flags).stdout(Stdio::piped()));
+    // It prints its selection just before it begins to change keys.
+    let mut output = BufReader::new(first.take_stdout()).lines();
+    assert!(output.next().expect("it selects writes").unwrap().starts_with("writes selected"));
+    let racer = rng.fork();
+    let (marks, ended) = thread::scope(|scope| {
+        let racer = scope.spawn(|| race(racer, &mut good, &raced));
+        thread::sleep(Duration::from_millis(rng.below(100)));
+        if rng.one_in(2) {
+            kill_leader(&mut scene.cluster);
+        }
+        let is_killed = seed.is_multiple_of(2) || rng.one_in(2);
+        if is_killed {
+            first.signal(Signal::SIGKILL);
+        }
+        let code = first.wait().code();
+        assert!(is_killed || matches!(code, Some(0 | 2)), "{code:?}");
+        let ended = scene.undo(&since, &flags);
+        (racer.join().unwrap(), ended)
+    });
+
+    let listed = conflicts(&ended);
+    ended.expect(if listed.is_empty() { 0 } else { 2 }, &["failed: 0"]);
+    let groups_of = |is_chosen: &dyn Fn(&Key, &Damaged) -> bool| -> BTreeSet<usize> {
+        model
+            .damaged
+            .iter()
+            .filter(|(key, damaged)| is_chosen(key, damaged))
+            .map(|(_, one)| one.group)
+            .collect()
+    };
+    let contested = groups_of(&|_, damaged| damaged.is_contested);
+    let uncertain = groups_of(&|key, _| raced.contains(key));
+    // Whether the keys of a group in one database were restored.
+    let mut decisions = BTreeMap::new();
+    for key in keys {
+        let found = model.value(key);
+        let is_listed = listed.contains(&format!("{} k{}", key.0, key.1));
+        let context = format!("{key:?} is {found:.300}\n{}", ended.text());
+        match model.damaged.get(&key) {
+            _ if raced.contains(&key) => assert!(found.contains(marks[&key]), "overwritten: {context}"),
+            None => assert!(found == left[&key] && !is_listed, "unrelated: {context}"),
+            Some(Damaged { group, .. }) if contested.contains(group) => {
+                assert!(found == left[&key] && is_listed, "contested: {context}");
+            }
+            Some(Damaged { group, before, .. }) if uncertain.contains(group) => {
+                assert!(found == *before || found == left[&key] && is_listed, "raced: {context}");
+                if *before != left[&key] {
+                    let is_restored = found == *before;
+                    let decision = decisions.entry((key.0, *group)).or_insert(is_restored);
+                    assert_eq!(*decision, is_restored, "a group is split: {context}");
+                }
+            }
+            Some(Damaged { before, .. }) => {
+                assert!(found == *before && !is_listed, "not {before:.300}: {context}");
+            }
+        }
+    }
+}
+
+fn kill_leader(cluster: &mut Cluster) {
+    let leader = cluster.await_leader();
+    cluster.kill(leader);
+    cluster.restart(leader);
+}
+
+/// Writes each key once, among deletions of other keys. Returns what each value must then contain.
+fn race(mut rng: Rng, client: &mut Connection, keys: &[Key]) -> BTreeMap<Key, &'static str> {
+    let mut write = |&(database, number): &Key| {
+        thread::sleep(Duration::from_millis(rng.below(30)));
+        ask_all(client, &format!("SELECT {database}"));
+        for request in ["SET job# 1", "DEL job#"] {
+            send_each(client, 0..rng.below(50) as u32, request);
+        }
+        // A new group doesn't change a stream's revision.
+        if client.ask(&format!("XGROUP CREATE k{number} racing-group 0")) == Reply::Ok {
+            return "racing-group";
+        }
+        ask_all(client, &format!("SET k{number} racing-value"));
+        "racing-value"
+    };
+    keys.iter().map(|key| (*key, write(key))).collect()
+}
+
+/// Returns commands that add to a key, whose number determines the type. Some values are too large
+/// for one `RESTORE`.
+fn grow(rng: &mut Rng, key: Key) -> Vec<(String, Vec<Key>)> {
+    let name = format!("k{}", key.1);
+    let count = if rng.one_in(6) { 300 } else { rng.within((1, 4)) };
+    let salt = rng.next();
+    let items = |prefix: &str| -> String {
+        let width = if count > 100 { 300 } else { 1 };
+        (0..count).map(|at| format!(" {}{salt}-{at:0width$}", prefix.replace('#', &at.to_string()))).collect()
+    };
+    let text = items("").replace(' ', "");
+    let commands = match key.1 % 9 {
+        0 => vec![format!("APPEND {name} {text}")],
+        1 => vec![
+            format!("HSET {name}{}", items("f# ")),
+            format!("HPEXPIREAT {name} 9999999999999 FIELDS 1 f0"),
+        ],
+        2 => vec![format!("RPUSH {name}{}", items(""))],
+        3 => vec![format!("SADD {name}{}", items(""))],
+        4 => vec![format!("ZADD {name}{}", items("#.5 "))],
+        5 => vec![format!("XGROUP CREATE {name} g 0 MKSTREAM"), format!("XADD {name} *{}", items("f# "))],
+        6 => vec![format!("JSON.SET {name} $ {{\"a\":[1.5,null,\"{text}\"]}}")],
+        7 => vec![format!("BF.INSERT {name} CAPACITY {} ITEMS {salt}", count * 300)],
+        _ => vec![format!("SETBIT {name} {} 1", salt % (count * 5000))],
+    };
+    commands.into_iter().map(|command| (command, vec![key])).collect()
+}
+
+impl Request {
+    fn set(key: Key) -> Request {
+        Request { database: key.0, commands: vec![(format!("SET k{} first", key.1), vec![key])] }
+    }
+
+    fn draw(rng: &mut Rng, count: u64) -> Request {
+        let database = rng.below(2);
+        if rng.one_in(4 * count) {
+            return Request { database, commands: vec![("FLUSHDB".into(), Vec::new())] };
+        }
+        let mut numbers = Vec::from_iter(0..count);
+        rng.shuffle(&mut numbers);
+        let mut commands = Vec::new();
+        for pair in numbers.chunks(2).take(if rng.one_in(6) { 2 } else { 1 }) {
+            let [key, other] = [(database, pair[0]), (database, pair[1])];
+            let name = format!("k{}", key.1);
+            let on_key = |command: String| vec![(command, vec![key])];
+            commands.extend(match (rng.below(12), key.1 % 9) {
+                (0, _) => on_key(format!("SET {name} {}", rng.next())),
+                (1 | 2, _) => on_key(format!("DEL {name}")),
+                (3, _) => on_key(format!("PEXPIREAT {name} {}", 9_000_000_000_000 + rng.below(1000))),
+                (4, _) => vec![(format!("RENAME {name} k{}", other.1), vec![key, other])],
+                (5, _) => vec![(format!("MOVE {name} {}", 1 - database), vec![key, (1 - database, key.1)])],
+                (6 | 7, kind @ 2..=4) => on_key(format!("{} {name}", CONSUMERS[kind as usize - 2])),
+                (6 | 7, 5) => {
+                    [format!("XADD {name} * a b"), format!("XREADGROUP GROUP g c STREAMS {name} >")]
+                        .map(on_key)
+                        .concat()
+                }
+                _ => grow(rng, key),
+            });
+        }
+        Request { database, commands }
+    }
+
+    /// Sends the commands as one request, and returns whether each has succeeded.
+    fn send(&self, rng: &mut Rng, client: &mut Connection) -> Vec<bool> {
+        ask_all(client, &format!("SELECT {}", self.database));
+        let lines: Vec<&str> = self.commands.iter().map(|(line, _)| &**line).collect();
+        let is_script = rng.one_in(3);
+        let reply = match lines[..] {
+            _ if is_script => client.call(&[&["EVAL", SCRIPT, "0"], &lines[..]].concat()),
+            [only] => Reply::Array(client.pipeline(&[words(only)])),
+            _ => {
+                let requests: Vec<_> =
+                    [&["MULTI"], &lines[..], &["EXEC"]].concat().into_iter().map(words).collect();
+                client.pipeline(&requests).pop().unwrap()
+            }
+        };
+        let Reply::Array(replies) = reply else { panic!("{reply:?}") };
+        replies
+            .iter()
+            .map(|reply| !matches!(reply, Reply::Error(_) | Reply::Nil | Reply::Integer(0)))
+            .collect()
+    }
+}
+
+impl Model {
+    /// Has `send` execute a request, and notes what that has changed.
+    fn execute(&mut self, request: &Request, is_bad: bool, send: impl FnOnce() -> Vec<bool>) {
+        let is_flush = request.commands[0].0 == "FLUSHDB";
+        let named: BTreeSet<Key> = match is_flush {
+            true => self.keys.iter().copied().filter(|key| key.0 == request.database).collect(),
+            false => request.commands.iter().flat_map(|(_, keys)| keys.clone()).collect(),
+        };
+        let before: Vec<_> = named.iter().map(|key| (*key, self.value(*key), self.revision(*key))).collect();
+        let results = send();
+        let has = |key: Key, is_wanted: &dyn Fn(&str, bool) -> bool| {
+            let mut commands = request.commands.iter().zip(&results);
+            commands.any(|((line, keys), result)| keys.contains(&key) && is_wanted(line, *result))
+        };
+        self.groups += 1;
+        for (key, value, revision) in before {
+            let is_changed = self.revision(key) != revision;
+            if !is_bad {
+                if let Some(damaged) = self.damaged.get_mut(&key) {
+                    let is_revoked =
+                        has(key, &|line, _| line.starts_with("DEL")) && !damaged.before.is_empty();
+                    damaged.is_contested |= is_changed || is_flush || is_revoked;
+                }
+            } else if is_changed {
+                self.groups += usize::from(is_flush);
+                let group = self.groups;
+                let damaged =
+                    self.damaged.entry(key).or_insert(Damaged { before: value, group, is_contested: false });
+                damaged.is_contested |=
+                    has(key, &|line, result| result && CONSUMERS.iter().any(|name| line.starts_with(name)));
+                let old = damaged.group;
+                self.damaged
+                    .values_mut()
+                    .filter(|other| other.group == old)
+                    .for_each(|other| other.group = group);
+            }
+        }
+    }
+
+    fn read(&mut self, key: Key, request: &str) -> Reply {
+        let requests = [format!("SELECT {}", key.0), request.replace('#', &format!("k{}", key.1))];
+        self.reader.pipeline(&requests.map(|request| words(&request))).remove(1)
+    }
+
+    /// Returns `None` if the key is missing.
+    fn revision(&mut self, key: Key) -> Option<i64> {
+        let Reply::Integer(revision) = self.read(key, "REVISION #") else { panic!("no revision") };
+        (revision % 2 == 0).then_some(revision)
+    }
+
+    /// Describes everything about a key that an undo must restore. A missing key has an empty text.
+    fn value(&mut self, key: Key) -> String {
+        let Reply::Status(kind) = self.read(key, "TYPE #") else { panic!("no type") };
+        let reads: &[&str] = match &*kind {
+            "none" => return String::new(),
+            "string" => &["GET #"],
+            "hash" => &["HGETALL #", "HPEXPIRETIME # FIELDS 2 f0 f1"],
+            "list" => &["LRANGE # 0 -1"],
+            "set" => &["SORT_RO # ALPHA"],
+            "zset" => &["ZRANGE # 0 -1 WITHSCORES"],
+            "stream" => &["XINFO GROUPS #", "XPENDING # g", "XRANGE # - +"],
+            "ReJSON-RL" => &["JSON.GET #"],
+            _ => &["DUMP #"],
+        };
+        let mut text = format!("{kind} {:?}", self.read(key, "PEXPIRETIME #"));
+        for read in reads {
+            text += &match self.read(key, read) {
+                Reply::Array(items) if read.starts_with("HGETALL") => {
+                    format!("{:?}", BTreeSet::from_iter(items.chunks(2).map(|pair| format!("{pair:?}"))))
+                }
+                reply => format!("{reply:?}"),
+            };
+        }
+        text
+    }
+}
