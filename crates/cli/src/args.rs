@@ -9,6 +9,7 @@ mod containers;
 mod diagnosis;
 mod directories;
 pub mod help;
+mod log;
 mod proxy;
 mod shell;
 mod split;

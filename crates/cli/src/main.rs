@@ -30,8 +30,9 @@ use std::{
 
 use args::Command;
 use commands::{
-    archive, backup, cert, client, cluster, containers, diagnosis, directories, meet, mismatch, pins, proxy,
-    recover, reference, serve, settings, split, status, upgrade, wait,
+    archive, backup, bootstrap, cert, client, containers, diagnosis, drain, meet, mismatch, pins, proxy,
+    recover, reference, remove_server, restore, serve, settings, split, status, transfer_leader, upgrade,
+    verify, wait,
 };
 use nix::sys::stat::{Mode, umask};
 use process::{allocator, panics};
@@ -52,7 +53,7 @@ fn main() -> ExitCode {
     }
     let done = match cli.command {
         Command::Up(args) => up::run(args),
-        Command::Init(args) => directories::init(args),
+        Command::Init(args) => bootstrap::init(args),
         Command::Serve(args) => serve::run(*args),
         Command::Proxy(args) => proxy::run(args),
         Command::Cli(args) => shell::run(args),
@@ -60,9 +61,9 @@ fn main() -> ExitCode {
         Command::Append(args) => client::append(args),
         Command::Get(args) => client::get(args),
         Command::Del(args) => client::delete(args),
-        Command::RemoveServer(args) => cluster::remove_server(args),
-        Command::Drain(args) => cluster::drain(args),
-        Command::TransferLeader(args) => cluster::transfer_leader(args),
+        Command::RemoveServer(args) => remove_server::remove_server(args),
+        Command::Drain(args) => drain::drain(args),
+        Command::TransferLeader(args) => transfer_leader::transfer_leader(args),
         Command::Split(args) => split::run(args),
         Command::Pin(args) => pins::pin(args),
         Command::Unpin(args) => pins::unpin(args),
@@ -84,8 +85,8 @@ fn main() -> ExitCode {
         Command::Archive(args) => archive::run(&args),
         Command::History(args) => pontoon_archive::history::run(&args, pontoon_server::GROUP),
         Command::Undo(args) => pontoon_archive::undo::run(&args, pontoon_server::GROUP),
-        Command::Verify(args) => directories::verify(args),
-        Command::Restore(args) => directories::restore(args),
+        Command::Verify(args) => verify::verify(args),
+        Command::Restore(args) => restore::restore(args),
         Command::Import(args) if args.finish => process::signals::listen()
             .and_then(|signals| pontoon_migrate::import::run(*args, &|| !signals.is_empty())),
         Command::Import(args) => pontoon_migrate::import::run(*args, &|| false),

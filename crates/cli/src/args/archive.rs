@@ -3,7 +3,7 @@
 use clap::Args;
 use pontoon_archive::args::ArchiverArgs;
 
-use crate::process::logging::{self, LogFormat};
+use super::log::LogArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -23,17 +23,6 @@ On SIGTERM or SIGINT, the archiver uploads the entries it has already read and e
 pub struct ArchiveArgs {
     #[command(flatten)]
     pub archiver: ArchiverArgs,
-    /// Log level (error, warn, info, debug, trace, off), or a filter. Logs go to stderr
-    #[arg(long, value_name = "FILTER", env = "PONTOON_LOG", default_value = logging::DEFAULT)]
-    pub log_level: String,
-    /// Log format
-    #[arg(
-        long,
-        value_enum,
-        hide_possible_values = true,
-        value_name = "text|json",
-        env = "PONTOON_LOG_FORMAT",
-        default_value = "text"
-    )]
-    pub log_format: LogFormat,
+    #[command(flatten)]
+    pub log: LogArgs,
 }

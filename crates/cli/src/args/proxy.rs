@@ -9,7 +9,7 @@ use pontoon_cli_support::{
 };
 use pontoon_proxy::Settings;
 
-use crate::process::logging::{self, LogFormat};
+use super::log::LogArgs;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -104,19 +104,8 @@ pub struct ProxyArgs {
         default_value_t = ByteSize(Settings::MEMORY_BYTES as u64)
     )]
     pub memory_bytes: ByteSize,
-    /// Log level (error, warn, info, debug, trace, off), or a filter. Logs go to stderr
-    #[arg(long, value_name = "FILTER", env = "PONTOON_LOG", default_value = logging::DEFAULT)]
-    pub log_level: String,
-    /// Log format
-    #[arg(
-        long,
-        value_enum,
-        hide_possible_values = true,
-        value_name = "text|json",
-        env = "PONTOON_LOG_FORMAT",
-        default_value = "text"
-    )]
-    pub log_format: LogFormat,
+    #[command(flatten)]
+    pub log: LogArgs,
     /// Stop when stdin closes, so that the proxy doesn't outlive its parent process
     #[arg(long, hide = true)]
     pub stop_on_stdin_eof: bool,

@@ -16,7 +16,7 @@ use crate::{
 
 pub fn run(args: &ArchiveArgs) -> Result<(), Failure> {
     let signals = signals::listen()?;
-    let log = logging::start(&args.log_level, args.log_format)?;
+    let log = logging::start(&args.log.log_level, args.log.log_format)?;
     let result = Archivers::start(&args.archiver, GROUP).and_then(|mut archivers| {
         notify(NotifyState::Ready);
         let mut result = Ok(());

@@ -24,7 +24,7 @@ use pontoon_resp::cluster::SlotRange;
 
 use super::{
     backup_series::Series,
-    directories::{check_findings, verify_backup, verify_named},
+    verify::{check_findings, verify_backup, verify_named},
 };
 use crate::args::BackupArgs;
 

@@ -15,7 +15,7 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::connect::DIALER;
 
-use super::cluster::AdminClient;
+use super::admin_client::AdminClient;
 use crate::args::{ReadyArgs, SecretArgs};
 
 /// Timeout for a reply from a proxy or from `/readyz`, which itself waits at most a second.

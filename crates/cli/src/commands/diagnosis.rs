@@ -16,7 +16,7 @@ use pontoon_cli_support::{
 };
 use serde_json::{Value as Json, json};
 
-use super::{cluster::AdminClient, examination, metadata};
+use super::{admin_client::AdminClient, examination, metadata};
 use crate::args::{DoctorArgs, SlowArgs};
 
 pub fn doctor(args: DoctorArgs) -> Result<(), Failure> {

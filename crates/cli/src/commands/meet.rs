@@ -17,7 +17,7 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::cluster::{Shards, check_coverage};
 
-use super::{cluster::AdminClient, metadata};
+use super::{admin_client::AdminClient, metadata};
 
 pub fn run(args: CallArgs) -> Result<(), Failure> {
     let timeout = args.timeout.0;

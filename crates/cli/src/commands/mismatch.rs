@@ -24,7 +24,7 @@ use pontoon_kv::consistency::listing::purpose;
 use pontoon_resp::Reply;
 
 use super::{
-    cluster::{AdminClient, shards_to_change},
+    admin_client::{AdminClient, shards_to_change},
     wait::another_answers,
 };
 use crate::args::MismatchArgs;

@@ -10,7 +10,7 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::cluster::{Pins, Slot, SlotRange};
 
-use super::cluster::AdminClient;
+use super::admin_client::AdminClient;
 use crate::args::{PinArgs, UnpinArgs};
 
 pub fn pin(PinArgs { pins, call }: PinArgs) -> Result<(), Failure> {

@@ -70,7 +70,7 @@ pub fn run(args: ProxyArgs) -> Result<(), Failure> {
         select! { recv(signals) -> _ => {}, recv(parent) -> _ => {} }
         drop(signaled);
     })?;
-    let log = logging::start(&args.log_level, args.log_format)?;
+    let log = logging::start(&args.log.log_level, args.log.log_format)?;
     if let Some(warning) = exposure
         && listener.address().is_some_and(|address| !address.ip().is_loopback())
     {

@@ -18,9 +18,9 @@ use pontoon_storage::{
     new_cluster::{self, Target},
 };
 
-use super::directories::{
-    OLD_CLUSTER_WARNING, OLD_SHARD_WARNING, check_migration, check_revision, may_have_split, print_next_step,
-    warn_of_mismatch,
+use super::{
+    bootstrap::{OLD_CLUSTER_WARNING, OLD_SHARD_WARNING, check_migration, may_have_split, print_next_step},
+    verify::{check_revision, warn_of_mismatch},
 };
 use crate::{
     args::{InspectArgs, RecoverArgs},

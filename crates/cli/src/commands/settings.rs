@@ -17,8 +17,8 @@ use pontoon_net::input;
 use pontoon_resp::{Reply, cluster::ShardId};
 
 use super::{
+    admin_client::{AdminClient, shards_to_change},
     client::{request_bytes_max, unreadable_stdin},
-    cluster::{AdminClient, shards_to_change},
 };
 use crate::{
     args::{ConfigArgs, EachArgs},

@@ -22,7 +22,7 @@ use pontoon_cli_support::{
 use pontoon_kv::Database;
 use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
-use super::{cluster::AdminClient, pins};
+use super::{admin_client::AdminClient, pins};
 use crate::args::SplitArgs;
 
 /// Timeout for each request.

@@ -19,7 +19,7 @@ use pontoon_cli_support::{
 use serde_json::json;
 
 use super::{
-    cluster::AdminClient,
+    admin_client::AdminClient,
     diagnosis,
     examination::{self, DOCTOR},
     metadata, pins,

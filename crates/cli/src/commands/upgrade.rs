@@ -10,7 +10,7 @@ use pontoon_cli_support::{
 };
 
 use super::{
-    cluster::AdminClient,
+    admin_client::AdminClient,
     settings::{ask_all_shards, in_all_shards},
 };
 

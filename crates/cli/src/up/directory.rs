@@ -8,9 +8,10 @@
 //!   DIR/server-N.log   server N's log; server-N.log.old is its earlier part
 //! ```
 
+mod cluster_file;
+mod growth;
+
 use std::{
-    cmp::Ordering,
-    collections::BTreeSet,
     fs::{self, File, TryLockError},
     io::{self, Write},
     iter,
@@ -19,9 +20,9 @@ use std::{
 };
 
 use pontoon_cli_support::login::random_hex;
-use pontoon_net::input;
 use pontoon_resp::cluster::{ShardId, Slot};
-use serde::{Deserialize, Serialize};
+
+use self::cluster_file::{Cluster, cluster_path, read, save};
 
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
@@ -71,76 +72,6 @@ pub struct Directory {
     dir: PathBuf,
     cluster: Cluster,
     _lock: File,
-}
-
-/// Format version of `cluster.toml`. Files of version 1 have no field `format`.
-const FORMAT: u32 = 5;
-
-/// The part of `cluster.toml` that all versions have.
-#[derive(Deserialize)]
-struct AnyFormat {
-    #[serde(default)]
-    format: u32,
-}
-
-/// The contents of `cluster.toml`.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields)]
-struct Cluster {
-    format: u32,
-    size: u16,
-    /// Number of initial members. They are numbered from 1.
-    #[serde(alias = "founders")]
-    initial_members: u16,
-    cluster_name: String,
-    /// Servers that have replied at least once, so they had data.
-    started: BTreeSet<u64>,
-    /// Servers that joined the cluster later, or again after they had lost their data.
-    joined: BTreeSet<u64>,
-    /// The shard of each server, from server 1 on. Empty until there are several shards.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    shards: Vec<u16>,
-    /// Shards that aren't split off yet.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    planned: BTreeSet<u16>,
-}
-
-impl Cluster {
-    fn shard_names(&self) -> BTreeSet<u16> {
-        self.shards.iter().copied().chain([0]).collect()
-    }
-
-    /// Adds servers until each of `count` shards has `size`. Existing servers keep their numbers.
-    fn grow(&mut self, size: u16, count: usize) {
-        let old = self.shard_names();
-        let new = boundaries(&old, count);
-        if count > 1 {
-            self.shards.resize(self.shards.len().max(self.size.into()), 0);
-            self.shards.extend(old.iter().flat_map(|shard| iter::repeat_n(shard, (size - self.size).into())));
-            // Number the servers in the order in which they join: the highest shard comes first.
-            self.shards.extend(new.iter().rev().flat_map(|shard| iter::repeat_n(shard, size.into())));
-        }
-        self.planned.extend(new);
-        self.size = size;
-    }
-}
-
-/// Returns the first slots of the new shards needed to reach `count`, spaced as evenly as the
-/// existing shards allow.
-fn boundaries(old: &BTreeSet<u16>, count: usize) -> Vec<u16> {
-    let ends = old.iter().skip(1).chain([&Slot::COUNT]);
-    // The first slot and the width of each old shard, and the number of its parts.
-    let mut ranges: Vec<_> =
-        old.iter().zip(ends).map(|(first, end)| (*first, u32::from(end - first), 1)).collect();
-    for _ in old.len()..count {
-        let widest =
-            ranges.iter_mut().max_by_key(|(_, width, parts)| width / parts).expect("there is a shard 0");
-        widest.2 += 1;
-    }
-    let cuts = |(first, width, parts): (u16, u32, u32)| {
-        (1..parts).map(move |part| first + (width * part / parts) as u16)
-    };
-    ranges.into_iter().flat_map(cuts).collect()
 }
 
 fn shard_id(first: u16) -> ShardId {
@@ -196,7 +127,7 @@ impl Directory {
             return Err(DirectoryError::TooFewShards { dir: dir.to_path_buf(), found });
         }
         if size > cluster.size || usize::from(shards) > found {
-            cluster.grow(size, shards.into());
+            growth::grow(&mut cluster, size, shards.into());
             save(dir, &cluster)?;
         }
         let directory = Directory { dir: dir.to_path_buf(), cluster, _lock: lock };
@@ -287,43 +218,7 @@ fn has_data(directory: &Path) -> bool {
 /// complete.
 fn create(dir: &Path, size: u16) -> Result<(), DirectoryError> {
     write(&secret_path(dir), &random_hex::<32>())?;
-    let cluster_name = format!("local-{}", random_hex::<4>());
-    let (started, joined, shards, planned) = Default::default();
-    save(
-        dir,
-        &Cluster {
-            format: FORMAT,
-            size,
-            initial_members: size,
-            cluster_name,
-            started,
-            joined,
-            shards,
-            planned,
-        },
-    )
-}
-
-/// Replaces `cluster.toml` atomically.
-fn save(dir: &Path, cluster: &Cluster) -> Result<(), DirectoryError> {
-    let text = toml::to_string(cluster).expect("numbers and strings are TOML");
-    let new = dir.join("cluster.toml.new");
-    let path = cluster_path(dir);
-    write(&new, &text)?;
-    fs::rename(&new, &path).map_err(io("create", &path))
-}
-
-fn read(path: &Path) -> Result<Cluster, DirectoryError> {
-    let text = input::read_text(path).map_err(io("read", path))?;
-    let corrupt = |error: toml::de::Error| DirectoryError::Corrupt {
-        path: path.to_path_buf(),
-        reason: error.message().to_string(),
-    };
-    match toml::from_str::<AnyFormat>(&text).map_err(corrupt)?.format.cmp(&FORMAT) {
-        Ordering::Equal => toml::from_str(&text).map_err(corrupt),
-        Ordering::Greater => Err(DirectoryError::NewerFormat { path: path.to_path_buf() }),
-        Ordering::Less => Err(DirectoryError::OlderFormat { path: path.to_path_buf() }),
-    }
+    save(dir, &Cluster::new(format!("local-{}", random_hex::<4>()), size))
 }
 
 /// Writes and fsyncs a file that only its owner can read.
@@ -332,10 +227,6 @@ fn write(path: &Path, text: &str) -> Result<(), DirectoryError> {
     let mut file =
         options.write(true).create(true).truncate(true).mode(0o600).open(path).map_err(io("create", path))?;
     file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).map_err(io("write", path))
-}
-
-fn cluster_path(dir: &Path) -> PathBuf {
-    dir.join("cluster.toml")
 }
 
 fn secret_path(dir: &Path) -> PathBuf {
@@ -449,13 +340,6 @@ mod tests {
         assert_eq!(directory.start_mode(4).unwrap(), StartMode::Joins);
         drop(directory);
         assert!(matches!(Directory::open(dir.path(), 3, 1), Err(DirectoryError::TooFew { found: 5, .. })));
-    }
-
-    #[test]
-    fn shards_are_as_even_as_existing_boundaries_allow() {
-        assert_eq!(boundaries(&[0].into(), 4), [4096, 8192, 12288]);
-        assert_eq!(boundaries(&[0].into(), 3), [5461, 10922]);
-        assert_eq!(boundaries(&[0, 4096].into(), 4), [8192, 12288]);
     }
 
     #[test]
