@@ -93,6 +93,13 @@ pub fn name_all(noun: &str, ids: &[impl std::fmt::Display]) -> String {
     }
 }
 
+/// Whether a character is a control character, a zero-width space or a text direction mark. Text
+/// that a client has chosen must be displayed with these escaped.
+pub fn is_invisible(letter: char) -> bool {
+    letter.is_control()
+        || matches!(letter, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};

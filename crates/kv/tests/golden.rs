@@ -14,7 +14,7 @@ use pontoon_kv::{
 use crate::{common::*, eviction::pick, quotas::set_quota, step_limits::limited};
 
 fn hex(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }
 
 /// Joins lines of hexadecimal digits, in which spaces separate the fields.

@@ -20,7 +20,7 @@ fn add(group: &mut Group, key: &str, numbers: std::ops::Range<u32>) {
 /// Length of a value, and the beginning of its SHA-256.
 fn fingerprint(group: &Group, key: &str) -> (usize, String) {
     let value = string(group.get(key));
-    (value.len(), Sha256::digest(&value)[..8].iter().map(|byte| format!("{byte:02x}")).collect())
+    (value.len(), hex::encode(&Sha256::digest(&value)[..8]))
 }
 
 #[test]

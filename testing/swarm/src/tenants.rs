@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterTime, Command, Database, Entry, EvictionPolicy, Evictor, Guard, Index,
-    Limits, Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Quota, Reader, Reply, Seq, SessionId,
+    Applied, CallId, Change, ClusterTime, Command, Database, Entry, EvictionPolicy, Evictor, Index, Limits,
+    Machine, MemStore, NodeId, Outcome, Proposal, Proposals, Quota, Reader, Reply, Seq, SessionId,
     SessionKind, Sweep, Term, state_hash, verify,
 };
 
@@ -204,16 +204,7 @@ impl World {
         self.requests[machine] += 1;
         let seq = Seq(self.requests[machine]);
         let session = self.session;
-        Proposal::Server {
-            session,
-            seq,
-            ack: seq,
-            attempt: 1,
-            guard: Guard::None,
-            step_limit: None,
-            write_id: None,
-            command,
-        }
+        Proposal::plain_write(session, seq, command)
     }
 
     /// Gives each machine one entry, and returns the outcome of `shared`.

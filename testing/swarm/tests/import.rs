@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, ClusterTime, Command, Database, Entry, Guard, Index, Machine, MemStore, NodeId, Outcome,
+    Applied, CallId, ClusterTime, Command, Database, Entry, Index, Machine, MemStore, NodeId, Outcome,
     Proposal, Proposals, Reader, Reply, Seq, SessionKind, Term, verify,
 };
 use pontoon_swarm::{Generator, Shape, Syntax, Target, Words, in_parallel, seeds, tenants};
@@ -59,16 +59,7 @@ fn import(requests: &[Words], clock: ClusterTime) -> (Vec<Reply>, Vec<(Bytes, By
         let words: Words =
             head.split(' ').map(|word| word.to_string().into()).chain(words.to_vec()).collect();
         let (command, seq) = (Command::parse(Database::FIRST, &words).unwrap(), seqs.next().unwrap());
-        match apply(Proposal::Server {
-            session,
-            seq,
-            ack: seq,
-            attempt: 1,
-            guard: Guard::None,
-            step_limit: None,
-            write_id: None,
-            command,
-        }) {
+        match apply(Proposal::plain_write(session, seq, command)) {
             Outcome::Reply(reply) => reply,
             outcome => panic!("{outcome:?}"),
         }

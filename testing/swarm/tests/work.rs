@@ -11,8 +11,8 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Guard, Index, Machine,
-    MemStore, NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
+    Applied, CallId, Change, ClusterTime, Command, CommandError, Database, Entry, Index, Machine, MemStore,
+    NodeId, Outcome, Proposal, Proposals, Reply, Seq, SessionKind, Term,
     fuzz::dry_run,
     registry::{self, CommandTree, Keys},
 };
@@ -225,19 +225,7 @@ fn filled_machine() -> Machine<MemStore> {
         let form: Vec<_> = line.split(' ').collect();
         let words = Arguments { machine, family, first: size, others: size }.request(&form, number);
         let (command, seq) = (Command::parse(Database::FIRST, &words).unwrap(), seqs.next().unwrap());
-        let outcome = apply(
-            machine,
-            Proposal::Server {
-                session,
-                seq,
-                ack: seq,
-                attempt: 1,
-                guard: Guard::None,
-                step_limit: None,
-                write_id: None,
-                command,
-            },
-        );
+        let outcome = apply(machine, Proposal::plain_write(session, seq, command));
         assert!(
             matches!(&outcome, Outcome::Reply(reply) if !matches!(reply, Reply::Error(_))),
             "{outcome:?}"

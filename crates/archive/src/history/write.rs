@@ -211,7 +211,9 @@ fn list<'a>(mut names: impl Iterator<Item = &'a Bytes>) -> String {
 
 /// Returns a JSON array. A word that isn't UTF-8 becomes `{"hex": "..."}`.
 fn strings<'a>(words: impl Iterator<Item = &'a Bytes>) -> Value {
-    words.map(|word| str::from_utf8(word).map_or_else(|_| json!({ "hex": hex(word) }), Value::from)).collect()
+    words
+        .map(|word| str::from_utf8(word).map_or_else(|_| json!({ "hex": hex::encode(word) }), Value::from))
+        .collect()
 }
 
 /// Returns a function name or script hash as is. Script source is hashed, because it may contain
@@ -220,11 +222,7 @@ fn script_name(script: &[u8]) -> String {
     if script.iter().all(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
         return shortened(script);
     }
-    hex(&Sha1::digest(script))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha1::digest(script))
 }
 
 fn shortened(name: &[u8]) -> String {

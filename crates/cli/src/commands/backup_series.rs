@@ -108,6 +108,8 @@ impl<'a> Series<'a> {
 }
 
 /// Encodes the name of a cluster for use in file names. Different names have different encodings.
+///
+/// The `percent-encoding` crate writes uppercase digits, which wouldn't match existing files.
 fn encode(cluster: &str) -> String {
     let part = |byte: u8| match byte {
         b'-' | b'_' | b'.' | b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(byte).to_string(),

@@ -114,7 +114,7 @@ impl Authority {
 /// different names, and later runs need no X.509 parser to recover it.
 fn authority_params(key: &KeyPair) -> CertificateParams {
     let id = CertificateParams::default().key_identifier(key);
-    let id: String = id.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
+    let id = hex::encode(&id[..4]);
     let mut params = common_params(&format!("Pontoon CA {id}"), SystemTime::now() + DAY * AUTHORITY_DAYS);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -1,6 +1,7 @@
 //! Formats replies as `redis-cli` 8.8 does.
 
 use bytes::Bytes;
+use pontoon_admin::is_invisible;
 use pontoon_resp::{Reply, format_double};
 
 use super::context::is_command;
@@ -58,8 +59,8 @@ pub fn printable(bytes: &[u8]) -> String {
     for chunk in bytes.utf8_chunks() {
         for (at, character) in chunk.valid().char_indices() {
             let is_spacing = matches!(character, '\n' | '\t') || chunk.valid()[at..].starts_with("\r\n");
-            let is_invisible = matches!(character, '\u{a0}' | '\u{200b}' | '\u{feff}');
-            if is_invisible || character.is_control() && !is_spacing {
+            // A pasted no-break space looks like the space between two arguments.
+            if character == '\u{a0}' || is_invisible(character) && !is_spacing {
                 text.extend(character.to_string().as_bytes().escape_ascii().map(char::from));
             } else {
                 text.push(character);
@@ -179,6 +180,11 @@ fn write_quoted(bytes: &[u8], out: &mut Vec<u8>) {
 #[cfg(test)]
 mod tests {
     use super::printable;
+
+    #[test]
+    fn direction_marks_and_no_break_spaces_are_escaped() {
+        assert_eq!(printable("é\u{202e}\u{a0}\t".as_bytes()), "é\\xe2\\x80\\xae\\xc2\\xa0\t");
+    }
 
     #[test]
     fn a_carriage_return_is_kept_only_before_a_line_feed() {

@@ -288,6 +288,21 @@ pub enum WaitKey {
 }
 
 impl Proposal {
+    /// The first attempt of an unconditional write without an id, from a server that has seen the
+    /// outcomes of all its earlier writes. Tests use it to drive a machine without a replica.
+    pub fn plain_write(session: SessionId, seq: Seq, command: Command) -> Proposal {
+        Proposal::Server {
+            session,
+            seq,
+            ack: seq,
+            attempt: 1,
+            guard: Guard::None,
+            step_limit: None,
+            write_id: None,
+            command,
+        }
+    }
+
     /// The key under which a client waits for the outcome.
     pub fn wait_key(&self) -> WaitKey {
         match *self {

@@ -21,6 +21,7 @@ use super::{
     values::{self, Key, PIECE_BYTES, PIECE_WEIGHT},
     writer::{Emit, Operation, shown},
 };
+use crate::pages::streams::StreamId;
 
 pub(crate) type Words = Vec<Bytes>;
 
@@ -437,8 +438,7 @@ fn remove_limit(words: &mut Words) -> usize {
 /// idempotent id.
 fn remembered(words: &Words) -> Option<Words> {
     let [_, key, producer, name, id] = &words[..] else { return None };
-    let (ms, number) = str::from_utf8(id).ok()?.split_once('-')?;
-    let id = u128::from(ms.parse::<u64>().ok()?) << 64 | u128::from(number.parse::<u64>().ok()?);
+    let StreamId(id) = StreamId::from_text(id)?;
     let part = StreamPart::Remembered { producer: producer.clone(), name: name.clone(), id };
     Some(vec!["IMPORT".into(), "STREAM".into(), key.clone(), part.encode()])
 }

@@ -10,14 +10,17 @@ use crate::reader::{array, fields, text, texts};
 /// A stream entry id, with the milliseconds in the upper 64 bits and the sequence number in the
 /// lower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct StreamId(u128);
+pub(crate) struct StreamId(pub(crate) u128);
 
 impl StreamId {
     pub(crate) const ZERO: StreamId = StreamId(0);
 
     pub(crate) fn parse(value: Reply) -> Option<StreamId> {
-        let text = text(value)?;
-        let (ms, number) = str::from_utf8(&text).ok()?.split_once('-')?;
+        StreamId::from_text(&text(value)?)
+    }
+
+    pub(crate) fn from_text(text: &[u8]) -> Option<StreamId> {
+        let (ms, number) = str::from_utf8(text).ok()?.split_once('-')?;
         Some(StreamId(u128::from(ms.parse::<u64>().ok()?) << 64 | u128::from(number.parse::<u64>().ok()?)))
     }
 

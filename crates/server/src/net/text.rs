@@ -2,6 +2,8 @@
 
 use std::fmt::Write;
 
+use pontoon_admin::is_invisible;
+
 /// Returns the bytes as UTF-8. A backslash becomes `\\`, and a line feed `\n`. Invalid bytes, and
 /// characters that are invisible or could control a terminal, become `\xff`.
 pub(crate) fn escape(bytes: &[u8]) -> String {
@@ -23,12 +25,6 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
         in_hex(&mut text, chunk.invalid());
     }
     text
-}
-
-/// Whether a character is a control character, a zero-width space or a text direction mark.
-fn is_invisible(letter: char) -> bool {
-    letter.is_control()
-        || matches!(letter, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 
 /// Reverses [`escape`]. A backslash that begins no escape stands for itself.

@@ -268,16 +268,7 @@ impl Server {
                     let reply = if command.is_read() {
                         machine.read(&command).expect("the store works")
                     } else {
-                        let proposal = Proposal::Server {
-                            session,
-                            seq,
-                            ack: seq,
-                            attempt: 1,
-                            guard: Guard::None,
-                            step_limit: None,
-                            write_id: None,
-                            command,
-                        };
+                        let proposal = Proposal::plain_write(session, seq, command);
                         seq.0 += 1;
                         match apply(&mut machine, proposal) {
                             Outcome::Reply(reply) => reply,

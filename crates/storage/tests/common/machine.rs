@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Addresses, Applied, CallId, Change, ClusterMode, ClusterTime, Command, DirectoryId, Entry, Guard, Index,
-    Levels, Limits, Machine, MemberPurpose, NodeId, Outcome, Proposal, Proposals, Seq, SessionId,
-    SessionKind, SplitStep, Term,
+    Addresses, Applied, CallId, Change, ClusterMode, ClusterTime, Command, DirectoryId, Entry, Index, Levels,
+    Limits, Machine, MemberPurpose, NodeId, Outcome, Proposal, Proposals, Seq, SessionId, SessionKind,
+    SplitStep, Term,
 };
 use pontoon_storage::StateStore;
 
@@ -25,17 +25,7 @@ impl Session {
     pub fn execute(&mut self, machine: &mut Machine<StateStore>, commands: Vec<Command>) {
         let propose = |command| {
             self.seq.0 += 1;
-            let Session { id: session, seq } = *self;
-            Proposal::Server {
-                session,
-                seq,
-                ack: seq,
-                attempt: 1,
-                guard: Guard::None,
-                step_limit: None,
-                write_id: None,
-                command,
-            }
+            Proposal::plain_write(self.id, self.seq, command)
         };
         for outcome in apply(machine, &commands.into_iter().map(propose).collect::<Vec<_>>()) {
             assert!(matches!(outcome, Outcome::Reply(_)), "{outcome:?}");

@@ -301,7 +301,7 @@ impl User {
 
     /// SHA-256 of each password, in hexadecimal digits.
     pub fn password_hashes(&self) -> impl Iterator<Item = String> {
-        self.passwords.iter().map(|hash| hexadecimal(hash))
+        self.passwords.iter().map(hex::encode)
     }
 
     /// The key patterns as rules of `ACL SETUSER`, such as `~cart:*` or `%R~price:*`.
@@ -343,7 +343,7 @@ pub fn rule_level(rule: &[u8]) -> FeatureLevel {
 
 /// Replaces the password in a rule with its hash, so that the log never contains a password.
 pub fn hash_passwords(rule: &Bytes) -> Bytes {
-    let hash = |sign, password| format!("{sign}{}", hexadecimal(&hash_password(password))).into();
+    let hash = |sign, password| format!("{sign}{}", hex::encode(hash_password(password))).into();
     match &rule[..] {
         [b'>', password @ ..] => hash('#', password),
         [b'<', password @ ..] => hash('!', password),
@@ -356,10 +356,6 @@ fn checked_pattern(pattern: &[u8]) -> Result<Bytes, RuleError> {
         true => Err(RuleError::Syntax),
         false => Ok(Bytes::copy_from_slice(pattern)),
     }
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn parse_hash(text: &[u8]) -> Result<PasswordHash, RuleError> {

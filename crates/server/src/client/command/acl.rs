@@ -202,7 +202,7 @@ fn generate_password(words: &[Bytes], _: &mut ConnectionState, _: &Service) -> R
     })?;
     let mut bytes = vec![0; bits.div_ceil(8)];
     getrandom::fill(&mut bytes).expect("an operating system without randomness runs no server");
-    let mut digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut digits = hex::encode(bytes);
     digits.truncate(bits.div_ceil(4));
     Ok(bulk(digits))
 }
