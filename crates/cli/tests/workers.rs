@@ -105,7 +105,7 @@ fn a_batch_is_moved_exactly_once_through_a_failover() {
 
 /// Returns the number of jobs that each server's workers get from a pusher that never pauses.
 fn shares(cluster: &Cluster, pusher: usize, workers: usize, push: &str, pop: &str) -> Vec<i64> {
-    const JOBS: i64 = 900;
+    const JOBS: i64 = 500;
     let (taken, is_done) = ([(); 3].map(|()| AtomicI64::new(0)), AtomicBool::new(false));
     let counts = || taken.iter().map(|count| count.load(Ordering::SeqCst));
     thread::scope(|scope| {

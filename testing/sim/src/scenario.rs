@@ -1,5 +1,7 @@
 //! A random run, drawn from a seed: a cluster, its clients and its faults.
 
+use std::time::Duration;
+
 use clap::ValueEnum;
 use pontoon_kv::{ClusterMode, EventFlags, Slot};
 use pontoon_replica::Config;
@@ -122,6 +124,8 @@ impl Scenario {
         if seed % 5 == 2 {
             setup.config.limits.quotas = tiny_quotas();
         }
+        setup.follow_limits.skips_max = *rng.pick(&[0, 0, 3, 255]);
+        setup.follow_limits.attempt_age_max = Duration::from_millis(*rng.pick(&[0, 5, 100, 60_000]));
         Scenario {
             setup,
             clerks,

@@ -55,6 +55,7 @@ mod upgrades;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use pontoon_connection::notify::FollowLimits;
 use pontoon_kv::{DirectoryId, GroupId, MemStore, NodeId, Reader};
 use pontoon_replica::{Answer, Config, Health, Status};
 use pontoon_swarm::Rng;
@@ -132,6 +133,8 @@ pub struct Setup {
     /// Whether the proxy's connections are as good as [`Links::GOOD`]. Otherwise, they stall and
     /// break at random.
     pub steady_proxy_links: bool,
+    /// When blocked clients follow a push into the log.
+    pub follow_limits: FollowLimits,
 }
 
 impl Setup {
@@ -153,6 +156,7 @@ impl Setup {
             step_ns: 0,
             lazy_writes: false,
             steady_proxy_links: false,
+            follow_limits: FollowLimits::default(),
         }
     }
 

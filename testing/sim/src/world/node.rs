@@ -5,11 +5,10 @@ use std::{
     fmt, mem,
     sync::Arc,
     sync::mpsc::{self, Receiver},
-    time::Duration,
 };
 
 use bytes::Bytes;
-use pontoon_connection::notify::{BlockedClients, FollowLimits, Notifier, Reporter};
+use pontoon_connection::notify::{BlockedClients, Notifier, Reporter};
 use pontoon_kv::{Addresses, DirectoryId, Levels, Limits, Machine, MemStore, Members, NodeId, Store};
 use pontoon_replica::{
     Config, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket, Topology,
@@ -246,7 +245,7 @@ impl World {
             ..self.setup.config.clone()
         };
         let members = machine.members().clone();
-        let blocked = BlockedClients::with_limits(follow_limits(self.setup.seed ^ node.id.0 << 32));
+        let blocked = BlockedClients::with_limits(self.setup.follow_limits);
         let notifier = Notifier { blocked: Arc::new(blocked), ..Notifier::default() };
         let (copies, published) = mpsc::channel();
         machine.set_observer(Box::new(Tap(notifier.clone(), copies)));
@@ -507,11 +506,4 @@ impl World {
         }
         Ok(())
     }
-}
-
-/// Draws a server's limits on following pushes, from following all of them to hardly any.
-fn follow_limits(seed: u64) -> FollowLimits {
-    let mut rng = Rng::new(seed);
-    let attempt_age_max = Duration::from_millis(*rng.pick(&[0, 5, 100, 60_000]));
-    FollowLimits { skips_max: *rng.pick(&[0, 0, 3, 255]), attempt_age_max }
 }
