@@ -84,7 +84,7 @@ def show_key(key):
 def search(prefix):
     press("link", "Keys")
     page.get_by_role("group", name="Overview of the keys").wait_for()
-    page.get_by_label("Prefix").fill(prefix)
+    page.get_by_label("Prefix", exact=True).fill(prefix)
     page.keyboard.press("Enter")
     settle()
 
@@ -247,8 +247,8 @@ def shows_failover():
     assert page.get_by_role("link", name=f"server {old}").count() == 0
     assert page.locator(".stale .servers tbody tr").count() == 4
 
-    page.context.clear_cookies()
-    open_console(4)
+    [survivor] = set(SERVERS) - {old, own}
+    page.goto(f"http://{cluster.address(survivor, ADMIN)}/")
     log_in()
     first_problem = page.locator(".problems li").first
     first_problem.get_by_text("start the servers that are down").wait_for()

@@ -537,7 +537,9 @@ fn the_overview_shows_all_members_even_without_a_leader() {
     let later = browser.get(&format!("/api/overview?after={}", after.unwrap())).json();
     assert!(later["points"].as_array().unwrap().iter().all(|point| point["at_ms"].as_u64() > after));
     (2..=3).for_each(|id| cluster.kill(id));
-    let overview = await_overview(&|overview| overview["problems"].to_string().contains("pontoon recover"));
+    let overview = await_overview(&|overview| {
+        overview["problems"][0].to_string().contains("start the servers that are down")
+    });
     let members = overview["members"].as_array().unwrap();
     assert_eq!(
         members.iter().map(|member| member["is_up"] == true).collect::<Vec<_>>(),
