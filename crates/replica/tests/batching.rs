@@ -16,11 +16,11 @@ fn applies(mut lines: Vec<String>) -> Vec<String> {
     lines
 }
 
-/// A follower that has collected the committed entries 1 and 2.
+/// A follower that has collected the committed entries 1 and 2. Entry 3 isn't committed yet.
 fn holding() -> Script {
     let mut follower = Script::follower_with(batching());
-    for index in 1..=2 {
-        assert_eq!(applies(follower.append(index, 10, index)), NOTHING);
+    for index in 1..=3 {
+        assert_eq!(applies(follower.append(index, 10, index - 1)), NOTHING);
     }
     follower
 }
@@ -32,7 +32,14 @@ fn voters() -> ConfState {
 #[test]
 fn a_batch_ends_at_the_next_tick_or_when_it_is_full() {
     assert_eq!(applies(holding().pass(1)), ["+1 apply 1-2"]);
-    assert_eq!(applies(holding().append(3, 1_000, 3)), ["apply 1-3"]);
+    let mut follower = holding();
+    assert_eq!(applies(follower.append(4, 1_000, 3)), NOTHING);
+    assert_eq!(applies(follower.append(5, 10, 4)), ["apply 1-4"]);
+}
+
+#[test]
+fn a_batch_ends_when_the_whole_log_is_committed() {
+    assert_eq!(applies(holding().append(4, 10, 4)), ["apply 1-4"]);
 }
 
 #[test]
@@ -54,7 +61,9 @@ fn a_batch_ends_as_soon_as_anything_may_need_it() {
         let name = format!("{input:?}");
         assert_eq!(applies(holding().step(input)), ["apply 1-2"], "{name}");
     }
-    assert_eq!(applies(holding().commit_membership(3, &voters())), ["apply 1-3"]);
+    let mut follower = holding();
+    follower.append_membership(4, &voters(), 3);
+    assert_eq!(applies(follower.append(5, 10, 4)), ["apply 1-4"]);
 }
 
 #[test]
@@ -72,11 +81,12 @@ fn a_follower_with_recent_clients_applies_each_entry_at_once() {
     let mut follower = Script::follower_with(batching());
     follower.request(1, Request::LocalRead(command("EXISTS other")));
     follower.pass(EAGER_TICKS - 1);
-    assert_eq!(applies(follower.append(1, 10, 1)), ["apply 1"]);
+    follower.append(1, 10, 0);
+    assert_eq!(applies(follower.append(2, 10, 1)), ["apply 1"]);
     follower.pass(1);
     // A proxy sends such heartbeats even to the servers that it doesn't use.
     follower.request(2, Request::LocalRead(Command::barrier()));
-    assert_eq!(applies(follower.append(2, 10, 2)), NOTHING);
+    assert_eq!(applies(follower.append(3, 10, 2)), NOTHING);
 }
 
 #[test]

@@ -9,7 +9,9 @@ impl Replica {
         if self.apply_batch.is_empty() {
             return;
         }
-        if self.is_awaited() || !self.apply_batch.may_wait(self.config.apply_batch_bytes_max) {
+        // Under load, each commit arrives with later entries. Otherwise, waiting gains nothing.
+        let is_at_rest = self.raft.raft.raft_log.committed == self.last_index().0;
+        if is_at_rest || self.is_awaited() || !self.apply_batch.may_wait(self.config.apply_batch_bytes_max) {
             self.flush_apply_batch();
         }
     }
