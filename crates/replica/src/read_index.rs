@@ -30,7 +30,7 @@ use raft::{RawNode, StateRole, eraftpb};
 
 pub(crate) use self::pending_writes::Horizon;
 use self::{
-    pending_writes::{KEYS_MAX, KeyHash, PendingWrites},
+    pending_writes::{KEYS_MAX, KeyHash, PendingWrites, key_hashes},
     read_quorum::ReadQuorum,
     reads::{ReadIndexRequest, Reads},
 };
@@ -206,6 +206,12 @@ impl ReadIndex {
             raft.raft.msgs.extend(heartbeats);
         }
     }
+}
+
+/// Whether a follower's request for a read index names no key other than that of a barrier.
+pub(crate) fn is_for_barriers(request: &Message) -> bool {
+    let barrier = key_hashes(&Command::barrier()).next();
+    decode_keys(&request.context).all(|key| Some(key) == barrier)
 }
 
 fn leads(raft: &Raft) -> bool {

@@ -1,7 +1,7 @@
 //! An idle member sleeps through most ticks, but misses no timeout.
 
-use pontoon_kv::{ClusterTime, Command};
-use pontoon_replica::{Config, Fault, Input, Request, Role};
+use pontoon_kv::{ClusterTime, Command, NodeId};
+use pontoon_replica::{Config, Fault, Input, Message, MessageKind, Request, Role};
 
 use crate::script::{Script, command, config};
 
@@ -56,6 +56,19 @@ fn a_client_wakes_a_member_but_a_proxys_heartbeat_does_not() {
         assert!(wakeups(&mut member, 10) < 5);
         member.request(2, Request::LocalRead(command("GET k")));
         assert_eq!(wakeups(&mut member, 10), 10);
+    }
+}
+
+#[test]
+fn a_followers_read_wakes_the_leader_but_its_proxys_heartbeat_does_not() {
+    for (read, is_awake) in [(Command::barrier(), false), (command("GET k"), true)] {
+        let mut leader = idle(Script::leader(3));
+        let mut follower = Script::follower();
+        follower.request(1, Request::Plain(read));
+        let request = follower.latest(MessageKind::ReadIndex);
+        let term = leader.replica.status().term;
+        leader.step(Input::Message(Message { from: NodeId(2), to: NodeId(1), term, ..request }));
+        assert_eq!(wakeups(&mut leader, 10) == 10, is_awake);
     }
 }
 

@@ -8,7 +8,7 @@
 use pontoon_kv::ClusterTime;
 
 use super::{Replica, proposals::uses_data};
-use crate::{Config, Input, MessageKind};
+use crate::{Config, Input, MessageKind, read_index::is_for_barriers};
 
 /// Heartbeats of an idle leader in one election timeout.
 const IDLE_HEARTBEATS_PER_ELECTION: u32 = 4;
@@ -76,7 +76,7 @@ pub(super) fn idle_heartbeat_ticks(config: &Config) -> u32 {
 }
 
 /// Whether an input occurs even in an idle cluster. That includes the heartbeats of proxies, which
-/// are reads without keys.
+/// are barriers.
 fn is_routine(input: &Input) -> bool {
     match input {
         Input::Message(message) => match message.kind {
@@ -85,7 +85,7 @@ fn is_routine(input: &Input) -> bool {
             | MessageKind::Probe
             | MessageKind::ProbeResponse
             | MessageKind::ReadIndexResponse => true,
-            MessageKind::ReadIndex => message.context.is_empty(),
+            MessageKind::ReadIndex => is_for_barriers(message),
             _ => false,
         },
         Input::Request(_, _, request) => !uses_data(request),
