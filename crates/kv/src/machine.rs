@@ -12,6 +12,7 @@ pub(crate) mod metadata;
 pub(crate) mod migration;
 mod new_cluster;
 pub mod proposal;
+mod reports;
 pub mod session;
 pub(crate) mod shards;
 pub(crate) mod slow_steps;
@@ -32,7 +33,12 @@ pub use self::{
     admin_state::AdminState,
     new_cluster::{members_after, shard_of},
 };
-use self::{session::Sessions, slow_steps::SlowSteps};
+use self::{
+    entry_applier::Room,
+    reports::{Reports, Totals},
+    session::Sessions,
+    slow_steps::SlowSteps,
+};
 use crate::{
     Applied, Audit, ClusterTime, Command, Corruption, CostlyFailure, Database, Entry, Levels, Limit, Limits,
     Lookups, Members, Observer, Outcome, ReadAhead, Reply, Seq, SessionId, SessionKind, Store, StoreError,
@@ -67,7 +73,7 @@ pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// Tested by `kv/tests/reaper.rs: a_batch_ends_when_it_has_many_records`.
 const BATCH_RECORDS_MAX: usize = 64 << 10;
 
-/// A batch of log entries ends at this [weight](EntryApplier::weight): about 0.1 s, or 48 MiB.
+/// A batch of log entries ends at this [weight](Room::weight): about 0.1 s, or 48 MiB.
 /// Tested by `kv/tests/replies.rs: a_batch_ends_when_its_replies_exceed_their_bound`.
 const BATCH_WEIGHT_MAX: u64 = 48 << 20;
 
@@ -101,18 +107,11 @@ pub struct Machine<S> {
     tracer: Tracer,
     /// The feature levels that this binary supports.
     known: Levels,
-    expired_keys: u64,
-    unrecorded_keys: u64,
-    evicted_keys: [u64; Database::COUNT as usize],
-    steps: u64,
-    lookups: Lookups,
+    totals: Totals,
+    reports: Reports,
     /// Corrupt values that commands have found since the last call of `take_corruption`.
     corruption: Vec<Corruption>,
     audits: Vec<Audit>,
-    cross_slot_writes: Vec<(&'static str, Database)>,
-    refusals: Vec<Limit>,
-    costly_failures: Vec<CostlyFailure>,
-    write_costs: Vec<WriteCost>,
     /// The kinds of work in the latest batch.
     features: Features,
     /// The error from a failed `apply`, after which the in-memory fields are ahead of the store.
@@ -165,17 +164,10 @@ impl<S: Store> Machine<S> {
             observer: None,
             tracer: Tracer::default(),
             known,
-            expired_keys: 0,
-            unrecorded_keys: 0,
-            evicted_keys: Default::default(),
-            steps: 0,
-            lookups: Lookups::default(),
+            totals: Totals::default(),
+            reports: Reports::default(),
             corruption: Vec::new(),
             audits: Vec::new(),
-            cross_slot_writes: Vec::new(),
-            refusals: Vec::new(),
-            costly_failures: Vec::new(),
-            write_costs: Vec::new(),
             features: Features::default(),
             failed: None,
         })
@@ -189,10 +181,7 @@ impl<S: Store> Machine<S> {
     pub fn replace(&mut self, store: S) -> Result<S, StoreError> {
         let before = mem::replace(self, Machine::open_with_levels(self.known, store, Applied::default())?);
         self.observer = before.observer;
-        self.expired_keys = before.expired_keys;
-        self.unrecorded_keys = before.unrecorded_keys;
-        self.evicted_keys = before.evicted_keys;
-        self.steps = before.steps;
+        self.totals = before.totals;
         if let Some(observer) = &self.observer {
             observer.on_snapshot();
         }
@@ -267,22 +256,22 @@ impl<S: Store> Machine<S> {
 
     /// Total steps that this machine has spent applying entries, for metrics.
     pub fn steps(&self) -> u64 {
-        self.steps
+        self.totals.steps
     }
 
     /// Total expired keys that this machine has removed, for metrics.
     pub fn expired_keys(&self) -> u64 {
-        self.expired_keys
+        self.totals.expired_keys
     }
 
     /// Total expired keys that this machine couldn't add to their [stream](crate::EXPIRY_STREAM).
     pub fn unrecorded_keys(&self) -> u64 {
-        self.unrecorded_keys
+        self.totals.unrecorded_keys
     }
 
     /// Number of keys that this machine has evicted since it was opened, by database number.
     pub fn evicted_keys(&self) -> &[u64; Database::COUNT as usize] {
-        &self.evicted_keys
+        &self.totals.evicted_keys
     }
 
     /// The size of a database in bytes, as it counts toward its [quota](crate::Quota).
@@ -305,7 +294,7 @@ impl<S: Store> Machine<S> {
 
     /// Returns the keyspace hits and misses of this server's logged requests since the last call.
     pub fn take_lookups(&mut self) -> Lookups {
-        mem::take(&mut self.lookups)
+        mem::take(&mut self.reports.lookups)
     }
 
     /// Drains the corrupt values found while applying entries. The list can differ between
@@ -322,22 +311,22 @@ impl<S: Store> Machine<S> {
     /// Like [`Reader::on_cross_slot`](crate::Reader::on_cross_slot), for the requests of this
     /// server in the latest batch of entries.
     pub fn cross_slot_writes(&self) -> &[(&'static str, Database)] {
-        &self.cross_slot_writes
+        &self.reports.cross_slot_writes
     }
 
     /// The limits that have refused this server's requests in the latest batch, one per request.
     pub fn refusals(&self) -> &[Limit] {
-        &self.refusals
+        &self.reports.refusals
     }
 
     /// The costly failures among this server's requests in the latest batch.
     pub fn costly_failures(&self) -> &[CostlyFailure] {
-        &self.costly_failures
+        &self.reports.costly_failures
     }
 
     /// The work of each of this server's requests in the latest batch.
     pub fn write_costs(&self) -> &[WriteCost] {
-        &self.write_costs
+        &self.reports.write_costs
     }
 
     /// Total work of the slow writes in the applied entries, for [`Proposer`](crate::Proposer).
@@ -477,33 +466,22 @@ impl<S: Store> Machine<S> {
         state.expired.databases = self.members.limits.recording_databases;
         state.touches.are_wanted = self.observer.as_ref().is_some_and(|observer| observer.wants_touches());
         state.tracer.is_on = self.tracer.is_on;
-        self.cross_slot_writes.clear();
-        self.refusals.clear();
-        self.costly_failures.clear();
-        self.write_costs.clear();
+        self.reports.begin_batch();
         let mut applier = EntryApplier {
             applied: &mut self.applied,
             members: &mut self.members,
             users: &mut self.users,
             sessions: &mut self.sessions,
             expiry: &mut self.expiry,
-            expired_keys: &mut self.expired_keys,
-            unrecorded_keys: &mut self.unrecorded_keys,
-            evicted_keys: &mut self.evicted_keys,
-            lookups: &mut self.lookups,
-            cross_slot_writes: &mut self.cross_slot_writes,
-            refusals: &mut self.refusals,
             reaper: &mut self.reaper,
             slow_steps: &mut self.slow_steps,
-            costly_failures: &mut self.costly_failures,
-            write_costs: &mut self.write_costs,
+            totals: &mut self.totals,
+            reports: &mut self.reports,
             state: &mut state,
             read_ahead: &mut self.read_ahead,
             is_served,
             known: self.known,
-            value_bytes: 0,
-            reply_bytes: 0,
-            weight_end: 0,
+            room: Room::default(),
             chain: None,
         };
         let mut entry_bytes = 0;
@@ -517,11 +495,11 @@ impl<S: Store> Machine<S> {
                 observer.on_split_off(entry.index);
             }
             entry_bytes += entry.data.len();
-            value_bytes += applier.value_bytes;
+            value_bytes += applier.room.value_bytes();
             if entry_bytes >= BATCH_BYTES_MAX
                 || value_bytes > u64::from(applier.members.limits.reply_bytes_max)
                 || applier.state.len() >= BATCH_RECORDS_MAX
-                || applier.weight() >= BATCH_WEIGHT_MAX
+                || applier.room.weight(applier.state) >= BATCH_WEIGHT_MAX
                 || applier.state.outbox.is_full()
                 || applier.members.consistency.needs_view_at(entry.index)
             {
@@ -539,7 +517,7 @@ impl<S: Store> Machine<S> {
         self.import = state.import;
         self.applied.time_us = state.time_us;
         state.put(APPLIED_KEY.into(), Some(self.applied.encode()));
-        self.steps += state.usage.steps;
+        self.totals.steps += state.usage.steps;
         self.features = state.usage.features;
         self.audits = mem::take(&mut state.audits.list);
         state.corruption.take().into_iter().for_each(|corruption| corruption.add_to(&mut self.corruption));

@@ -1,60 +1,31 @@
-//! Applies a single log entry.
+//! Applies a single log entry: advances the clocks, and admits and dispatches each proposal.
+
+mod cleanup;
+mod prefetch;
+mod room;
+mod write;
 
 use std::sync::Arc;
 
+use self::prefetch::Preloader;
+pub(crate) use self::{room::Room, write::execute};
 use super::{
     applying::{Applying, applying},
-    guard::{on_full_disks, try_read},
     proposal::Proposals,
+    reports::{Reports, Totals},
     session::{Sessions, Use},
     slow_steps::{SlowSteps, is_slow},
-    space, step_limit, system,
+    system,
 };
 use crate::{
-    Applied, Change, ClusterTime, Command, ConfState, CostlyFailure, Database, DecodeError, Entry, Guard,
-    Levels, Limit, Limits, Lookups, Members, Outcome, Proposal, ReadAhead, Refusal, Reply, Seq, SessionId,
-    StoreError, WaitKey, WriteCost, WriteId, WriteKind,
-    data::{
-        databases::Databases,
-        expiry::{self, ExpiryIndex},
-        overlay::Overlay,
-        reaper::{self, Reaper},
-        slots,
-    },
-    exec::{
-        acl::Users,
-        call::{Budget, Call, DryRun, SlotUse, index::background},
-    },
+    Applied, Change, ClusterTime, ConfState, DecodeError, Entry, Guard, Levels, Members, Outcome, Proposal,
+    ReadAhead, Refusal, Seq, SessionId, StoreError, WaitKey, WriteCost,
+    data::{expiry::ExpiryIndex, overlay::Overlay, reaper::Reaper},
+    exec::{acl::Users, call::index::background},
     mutants::{self, Mutant, planted},
 };
 
-/// [Weight](EntryApplier::weight) after which an entry is full. The remaining requests move to a
-/// later entry. An entry is a part of one batch, so it must not have two large writes.
-const ENTRY_WEIGHT_MAX: u64 = 96 << 20;
-
-/// Number of proposals whose head records are loaded into the CPU's cache together.
-const PRELOADED_PROPOSALS: usize = 32;
-
 const DEFERRED: Outcome = Outcome::IdRefused(Refusal::Deferred);
-
-fn only_key(proposal: &Proposal) -> Option<(Database, &[u8])> {
-    let Proposal::Server { command, .. } = proposal else { return None };
-    Some((command.database(), command.only_key()?))
-}
-
-pub(crate) fn execute(
-    state: &mut Overlay<'_>,
-    command: &Command,
-    limits: &Limits,
-    budget: &mut Budget,
-) -> Result<Reply, StoreError> {
-    state.touches.add_request(|| command.fingerprint());
-    state.audits.begin_request();
-    if limits.quotas.has_limit() || state.entry.disks_full() {
-        return space::execute_within(state, command, limits, budget);
-    }
-    Call::in_log(command, limits, budget, state).run()
-}
 
 /// State of the machine while it applies a log entry.
 pub(crate) struct EntryApplier<'a, 's> {
@@ -63,27 +34,16 @@ pub(crate) struct EntryApplier<'a, 's> {
     pub(super) users: &'a mut Arc<Users>,
     pub(crate) sessions: &'a mut Sessions,
     pub(super) expiry: &'a mut ExpiryIndex,
-    pub(super) expired_keys: &'a mut u64,
-    pub(super) unrecorded_keys: &'a mut u64,
-    pub(super) evicted_keys: &'a mut [u64; Database::COUNT as usize],
-    pub(super) lookups: &'a mut Lookups,
-    pub(super) cross_slot_writes: &'a mut Vec<(&'static str, Database)>,
-    pub(super) refusals: &'a mut Vec<Limit>,
     pub(super) reaper: &'a mut Reaper,
     pub(super) slow_steps: &'a mut SlowSteps,
-    pub(super) costly_failures: &'a mut Vec<CostlyFailure>,
-    pub(super) write_costs: &'a mut Vec<WriteCost>,
+    pub(super) totals: &'a mut Totals,
+    pub(super) reports: &'a mut Reports,
     pub(crate) state: &'a mut Overlay<'s>,
     pub(super) read_ahead: &'a mut ReadAhead,
     /// Whether the caller needs the outcomes of the requests in a server's session.
     pub(super) is_served: &'a dyn Fn(SessionId) -> bool,
     pub(super) known: Levels,
-    /// Total size of the values in the replies to this log entry, in bytes.
-    pub(super) value_bytes: u64,
-    /// Memory of the batch's replies and messages, on a replica that needs them all.
-    pub(super) reply_bytes: u64,
-    /// Weight of the batch at which the entry is full.
-    pub(super) weight_end: u64,
+    pub(super) room: Room,
     /// The request that may be [chained](Guard::Chained) to the latest executed one of this entry.
     pub(super) chain: Option<(SessionId, Seq)>,
 }
@@ -123,9 +83,8 @@ impl EntryApplier<'_, '_> {
         self.applied.clock = before.max(entry.clock);
         let elapsed_ms = self.applied.clock.0 - before.0;
         self.state.begin(entry.index, self.applied.clock);
-        self.value_bytes = 0;
         self.chain = None;
-        self.weight_end = self.weight() + ENTRY_WEIGHT_MAX;
+        self.room.begin_entry(self.state);
         // An outage counts as at most half of the sessions' time to live, because clients can't
         // keep a session alive while the cluster is down.
         self.applied.session_time.0 += elapsed_ms.min(self.members.limits.session_ttl_ms / 2);
@@ -139,21 +98,15 @@ impl EntryApplier<'_, '_> {
             None if entry.data.is_empty() => {}
             None => self.payload(entry, later, outcomes)?,
         }
-        let share = reaper::share(elapsed_ms, &self.members.limits);
-        let keys_max = match self.state.cleanup.expiry_pace.take() {
-            Some(keys) => keys.into(),
-            None => expiry::share(elapsed_ms, entry.data.is_empty(), &self.members.limits),
-        };
-        // The child of a split would report the same keys as expired again.
-        if self.members.cut().is_none() {
-            *self.expired_keys += self.expiry.reap(self.state, keys_max, elapsed_ms)?;
-        }
-        *self.unrecorded_keys += expiry::stream::record(self.state)?;
-        Databases::reap(self.state, share)?;
-        slots::reap(self.state, share, entry.data.is_empty(), &self.members.limits)?;
-        let weight = background::share(elapsed_ms, entry.data.is_empty(), &self.members.limits);
-        background::after_entry(self.state, weight, &self.members.limits)?;
-        self.reaper.run(share, self.state)
+        cleanup::run(
+            self.state,
+            self.members,
+            self.expiry,
+            self.reaper,
+            self.totals,
+            elapsed_ms,
+            entry.data.is_empty(),
+        )
     }
 
     fn membership(&mut self, membership: ConfState) {
@@ -177,25 +130,28 @@ impl EntryApplier<'_, '_> {
         self.state.usage.sources = Default::default();
         outcomes.reserve(proposals.len());
         self.state.reserve(proposals.len());
-        let mut store_keys = Vec::new();
+        let mut preloader = Preloader::default();
         for (position, proposal) in proposals.iter().enumerate() {
             if self.read_ahead.is_due(self.state) {
-                self.read_proposals_ahead(entry, &proposals, position, later);
+                prefetch::read_from_disk(
+                    self.read_ahead,
+                    self.state,
+                    &self.members.limits,
+                    entry,
+                    &proposals,
+                    position,
+                    later,
+                );
             }
             Applying::at(Some(position));
-            if position % PRELOADED_PROPOSALS == 0 && position + 1 < proposals.len() {
-                let next = proposals[position..].iter().take(PRELOADED_PROPOSALS);
-                store_keys = self.state.preload_heads(next.map(only_key));
-            }
-            self.state.expected_key =
-                store_keys.get_mut(position % PRELOADED_PROPOSALS).and_then(Option::take);
+            preloader.prepare(self.state, &proposals, position);
             let wanted = match proposal {
                 Proposal::Server { session, .. } => (self.is_served)(*session),
                 _ => true,
             };
             let is_late = seen.is_some_and(|seen| self.slow_steps.is_late(seen));
             let must_wait = match proposal {
-                _ if self.is_full() => true,
+                _ if self.room.is_full(self.state, &self.members.limits) => true,
                 // A write that its session refuses anyway isn't worth a dry run.
                 Proposal::Server { session, seq, ack, step_limit, command, .. } if is_late => {
                     self.sessions.is_next(*session, *seq, *ack)
@@ -218,7 +174,7 @@ impl EntryApplier<'_, '_> {
                 let steps = self.state.usage.steps - steps_before;
                 self.slow_steps.count(command, steps, is_late, self.state);
                 if wanted && let Some(cost) = WriteCost::of(*session, *seq, command, steps) {
-                    self.write_costs.push(cost);
+                    self.reports.write_costs.push(cost);
                 }
             }
             if wanted {
@@ -230,151 +186,6 @@ impl EntryApplier<'_, '_> {
             Arc::make_mut(self.members).raise_version(self.state)?;
         }
         Ok(())
-    }
-
-    /// Reads ahead for the proposals of an entry from position `first` on, and of later entries.
-    #[cold]
-    fn read_proposals_ahead(&mut self, entry: &Entry, proposals: &[Proposal], first: usize, later: &[Entry]) {
-        let own = (first..proposals.len()).map(|position| (entry, position, proposals[position].clone()));
-        let of_later = later.iter().flat_map(|entry| {
-            let proposals = Proposals::decode(entry.data.clone()).unwrap_or_default();
-            proposals.into_iter().enumerate().map(move |(position, proposal)| (entry, position, proposal))
-        });
-        let dry_run = DryRun::in_log(self.state, &self.members.limits);
-        self.read_ahead.read_window(self.state, own.chain(of_later), |probe, (entry, position, proposal)| {
-            if let Proposal::Server { command, .. } = proposal {
-                // A command that panics does so in its dry run first.
-                Applying::move_to(entry, Some(position));
-                dry_run.request(probe, &command);
-            }
-        });
-        Applying::move_to(entry, None);
-    }
-
-    /// The [weight](crate::data::usage::Usage::weight) of the batch so far, including its replies.
-    pub(super) fn weight(&self) -> u64 {
-        self.state.usage.weight() + self.reply_bytes
-    }
-
-    /// Accounts for a reply's size. A recorded reply takes memory even for a duplicate request,
-    /// which used no budget.
-    fn count_reply(&mut self, budget: &Budget, recorded: Option<&Reply>) {
-        let used = self.members.limits.write_reply_bytes_max() - budget.left;
-        self.value_bytes += recorded.map_or(0, Reply::value_bytes).max(budget.value_bytes);
-        self.reply_bytes += recorded.map_or(0, Reply::bytes).max(used);
-    }
-
-    /// Whether the entry's remaining requests must move to a later entry.
-    fn is_full(&self) -> bool {
-        self.value_bytes > u64::from(self.members.limits.reply_bytes_max)
-            || self.weight() > self.weight_end
-            || self.state.entry.used_id_quarters() > 0
-    }
-
-    /// Executes a write that its server's session has accepted.
-    #[inline]
-    fn write(
-        &mut self,
-        request: (SessionId, Seq),
-        command: &Command,
-        guard: Guard,
-        step_limit: Option<u32>,
-        write_id: Option<WriteId>,
-        wanted: bool,
-    ) -> Result<Outcome, StoreError> {
-        let limits = &self.members.limits;
-        let now = self.applied.session_time;
-        let moved = |slot| Outcome::IdRefused(Refusal::Moved(slot));
-        // All replicas record the reply to a write with an id.
-        let mut budget = Budget::new(limits.write_reply_bytes_max(), wanted || write_id.is_some());
-        let has_room = match write_id {
-            Some(write_id) if self.state.entry.disks_full() => {
-                Some(self.sessions.has_room_on_full_disks(write_id))
-            }
-            _ => None,
-        };
-        let mut execute = |state: &mut Overlay<'_>| {
-            let run = |state: &mut Overlay<'_>, budget: &mut Budget| {
-                Ok(if let Some(has_room) = has_room {
-                    on_full_disks(state, command, has_room, limits, budget)?.map_or(DEFERRED, Outcome::Reply)
-                } else if guard != Guard::None && command.is_read() {
-                    try_read(state, command, limits, budget)?.map_or(DEFERRED, Outcome::Reply)
-                } else {
-                    Outcome::Reply(execute(state, command, limits, budget)?)
-                })
-            };
-            let steps_before = state.usage.steps;
-            let outcome = match step_limit {
-                Some(steps) => step_limit::enforce(steps, state, &mut budget, run)?,
-                None => run(state, &mut budget)?,
-            };
-            if wanted
-                && let Some(failure) =
-                    CostlyFailure::of(request, state.usage.steps - steps_before, &budget, limits)
-            {
-                self.costly_failures.push(failure);
-            }
-            Ok(if let SlotUse::Unowned(slot) = budget.slots { moved(slot) } else { outcome })
-        };
-        let outcome = match write_id {
-            Some(write_id) if write_id.kind == WriteKind::Requeue => return self.requeue(write_id, command),
-            Some(write_id) => self.sessions.with_id(write_id, command, now, self.state, execute)?,
-            None => execute(self.state)?,
-        };
-        match &outcome {
-            Outcome::Reply(Reply::Integer(keys)) if command.is_eviction() => {
-                self.evicted_keys[usize::from(command.database().number())] += *keys as u64;
-            }
-            Outcome::Reply(reply) => self.count_reply(&budget, write_id.map(|_| reply)),
-            Outcome::IdRefused(Refusal::SessionUnknown)
-                if write_id.is_some_and(|id| id.kind == WriteKind::Unordered) =>
-            {
-                let unowned = command
-                    .slots(self.members.pins, self.members.limits.level)
-                    .next()
-                    .filter(|slot| !self.members.slots.contains(*slot));
-                return Ok(unowned.map_or(outcome, moved));
-            }
-            _ => {}
-        }
-        if wanted && matches!(outcome, Outcome::Reply(_)) {
-            *self.lookups += budget.lookups;
-            if let Some(limit) = budget.refused_by {
-                self.refusals.push(limit);
-            }
-        }
-        if wanted && let Some(blamed) = budget.slots.unnamed_in(command, &self.members.pins) {
-            self.cross_slot_writes.push(blamed);
-        }
-        Ok(outcome)
-    }
-
-    /// Executes a [`WriteKind::Requeue`]. It only restores data that was stored a moment ago, so
-    /// the cluster's limits don't apply.
-    #[cold]
-    fn requeue(&mut self, write_id: WriteId, command: &Command) -> Result<Outcome, StoreError> {
-        let popped = self.sessions.pop_before(write_id, self.state)?;
-        let Limits { key_bytes_max, value_bytes_max, write_steps_max, write_memory_max, .. } =
-            Limits::LARGEST;
-        let limits = Limits {
-            key_bytes_max,
-            value_bytes_max,
-            write_steps_max,
-            write_memory_max,
-            quotas: Limits::DEFAULT.quotas,
-            ..self.members.limits
-        };
-        self.sessions.with_id(write_id, command, self.applied.session_time, self.state, |state| {
-            let Some((push, count)) = popped.and_then(|(pop, reply)| pop.inverse(reply)) else {
-                return Ok(Outcome::Reply(Reply::Integer(0)));
-            };
-            let mut budget = Budget::new(limits.write_reply_bytes_max(), true);
-            Ok(match (execute(state, &push, &limits, &mut budget)?, budget.slots) {
-                (_, SlotUse::Unowned(slot)) => Outcome::IdRefused(Refusal::Moved(slot)),
-                (error @ Reply::Error(_), _) => Outcome::Reply(Reply::Array(vec![error])),
-                _ => Outcome::Reply(Reply::length(count as u64)),
-            })
-        })
     }
 
     fn proposal(
