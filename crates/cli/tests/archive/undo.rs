@@ -2,7 +2,11 @@
 
 mod random;
 
-use std::{collections::BTreeSet, fs, process::Command};
+use std::{
+    collections::BTreeSet,
+    fs,
+    process::{Command, Stdio},
+};
 
 use age::{pq::Identity, secrecy::ExposeSecret};
 use bytes::Bytes;
@@ -190,7 +194,10 @@ fn expiry_and_eviction_are_nobodys_work_but_no_job_is_repeated() {
     let mut client = scene.cluster.connect(1);
     let proxy = Proxy::start(&scene.cluster, &[]);
     let flags = ["--proxy", &scene.id_of(&proxy), "--apply"];
-    ask_all(&mut client, "CONFIG SET db1-bytes-max 1mb db1-eviction allkeys db2-record-expired yes");
+    ask_all(
+        &mut client,
+        "CONFIG SET db1-bytes-max 1mb db1-eviction allkeys db2-bytes-max 1mb db2-record-expired yes",
+    );
     ask_all(&mut client, "MSET kept 1 revoked 1 flipped 1, RPUSH jobs a b, SELECT 2, SET timer 1 EX 9999");
     ask_all(&mut client, "SELECT 1, SET cached 1, SELECT 0, SET session 1 PX 3000");
     let since = scene.now();
@@ -202,7 +209,7 @@ fn expiry_and_eviction_are_nobodys_work_but_no_job_is_repeated() {
         overfill_cache(&mut client);
         bad.ask("EXISTS cached") == Reply::Integer(0)
     });
-    ask_all(&mut client, "CONFIG SET db1-bytes-max 0, SELECT 0, SET clock 1 PX 3000");
+    ask_all(&mut client, "CONFIG SET db1-bytes-max 1gb, SELECT 0, SET clock 1 PX 3000");
     wait_until("the old TTL has passed", || client.ask("EXISTS clock") == Reply::Integer(0));
 
     let ended = scene.undo(&since, &flags);
@@ -246,7 +253,8 @@ fn a_write_of_thousands_of_keys_is_undone_whole_or_not_at_all_while_other_keys_c
         client.pipeline(&[words(&half.fold("UNLINK".to_string(), |request, n| format!("{request} k{n}")))]);
     }
     ask_all(&mut client, "SET k4999 2");
-    let mut undo = Process::spawn(&mut scene.command(&since, &["--command", "unlink", "--apply"]));
+    let mut undo =
+        Process::spawn(scene.command(&since, &["--command", "unlink", "--apply"]).stdout(Stdio::null()));
     let mut first = 0;
     let status = eventually(|| {
         first += 200;
