@@ -2,6 +2,7 @@
 
 mod effects;
 mod write;
+pub(crate) mod writer;
 
 use pontoon_archive_rules::{
     Catalog, Kind, Moment, Object, Plan, Refusal, Target, Timeline, Timelines, Window, time,
@@ -13,12 +14,14 @@ use pontoon_cli_support::terminal::{
 };
 use pontoon_kv::{Entry, GroupId, Index, Proposals};
 
-use self::write::{Place, Write};
+use self::{
+    write::{Place, Write},
+    writer::Names,
+};
 use crate::{
     archive::{Archive, find, warn},
     args::{FilterArgs, HistoryArgs},
     restore::{OnCorruption, load_base, not_applied, replay, temporary_directory},
-    writer::Names,
 };
 
 /// A search in one timeline.

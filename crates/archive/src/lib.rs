@@ -44,8 +44,6 @@ mod restore;
 
 pub mod selection;
 
-mod writer;
-
 pub mod history;
 
 pub mod undo;

@@ -4,6 +4,7 @@
 //! are written with ordinary commands, and each key appears atomically: small keys through
 //! `RESTORE`, and large keys by renaming a temporary key.
 
+pub mod local;
 mod staging;
 mod target;
 

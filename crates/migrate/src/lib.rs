@@ -8,7 +8,7 @@
 //! - [`compare`] verifies that a cluster matches its source.
 //! - [`export`] writes a cluster's data to an RDB file.
 //!
-//! `pontoon undo` reads old values through [`local`], and writes them with the parts of [`copy`].
+//! `pontoon undo` reads and writes old values with the parts of [`copy`].
 //!
 //! Their integration tests run the binary, so they are in the `cli` crate.
 
@@ -32,8 +32,6 @@ mod scan;
 pub mod import;
 
 pub mod copy;
-
-pub mod local;
 
 pub mod compare;
 

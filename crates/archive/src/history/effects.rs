@@ -12,8 +12,8 @@ use pontoon_kv::{
 use super::write::{Action, Write};
 use crate::{
     args::FilterArgs,
+    history::writer::{Sender, proposals, read_past},
     restore::not_applied,
-    writer::{Sender, proposals, read_past},
 };
 
 /// Applies an entry. Returns those of its writes that have changed a selected key.
@@ -30,6 +30,8 @@ pub(super) fn apply<S: Store>(
         let mut is_flushed = false;
         for KeyChange { database, key, effect } in &step.changes {
             match effect {
+                // The request may have created the key just before its flush.
+                Effect::Flush if !changed.is_empty() && filter.has_database(*database) => is_flushed = true,
                 Effect::Flush => filter.scan(
                     *database,
                     |words| read_past(&past, *database, words),

@@ -10,7 +10,7 @@ use sha1::{Digest, Sha1};
 use crate::{
     archive::Archive,
     args::{EVICTION_COMMAND, FilterArgs, HistoryArgs, USERS_COMMAND},
-    writer::{Sender, Writer, labels, proposals},
+    history::writer::{Sender, Writer, labels, proposals},
 };
 
 /// Limits on the number of keys per line and on the displayed length of each key.

@@ -17,8 +17,8 @@ use tempfile::TempDir;
 use super::tracker::{Applied, Tracker};
 use crate::{
     archive::{Archive, warn},
+    history::writer::proposals,
     restore::{OnCorruption, load_base, not_applied, replay, temporary_directory},
-    writer::proposals,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

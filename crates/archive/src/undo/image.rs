@@ -6,13 +6,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
 use pontoon_kv::{Database, Reply, trace::Past};
-use pontoon_migrate::{
-    copy::{on_key, staging_name},
-    local,
-};
+use pontoon_migrate::copy::{local, on_key, staging_name};
 
 use super::{ledger::Ledger, record::Image};
-use crate::writer::read_past;
+use crate::history::writer::read_past;
 
 /// A value of up to this size is restored by one command, which doesn't hold up other clients.
 const DUMP_BYTES_MAX: usize = 64 << 10;

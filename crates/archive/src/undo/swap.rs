@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pontoon_kv::{Reply, trace};
 use pontoon_migrate::copy::{Words, batch, on_key};
 
-use crate::writer::label;
+use crate::history::writer::label;
 
 /// Defines a digest of a stream's consumer groups, including their counts of pending entries and
 /// the time at which each consumer was last active. As in Redis, reading, claiming and

@@ -22,8 +22,8 @@ use super::{
 use crate::{
     archive::Archive,
     args::FilterArgs,
+    history::writer::{Names, Sender, Writer, labels, read_past},
     restore::not_applied,
-    writer::{Names, Sender, Writer, labels, read_past},
 };
 
 /// Maximum number of writers whose selected writes are counted separately.

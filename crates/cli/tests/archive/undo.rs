@@ -17,11 +17,8 @@ use pontoon_swarm::Words;
 use serde_json::Value;
 
 use super::{Archive, now_ms};
-use crate::{
-    databases::overfill_cache,
-    support::{
-        Cluster, Connection, Ended, Process, array, bulk, eventually, pontoon, proxy::Proxy, text, wait_until,
-    },
+use crate::support::{
+    Cluster, Connection, Ended, Process, array, bulk, eventually, pontoon, proxy::Proxy, text, wait_until,
 };
 
 /// A cluster with an archiver. The fields are dropped in this order.
@@ -199,17 +196,22 @@ fn expiry_and_eviction_are_nobodys_work_but_no_job_is_repeated() {
         "CONFIG SET db1-bytes-max 1mb db1-eviction allkeys db2-bytes-max 1mb db2-record-expired yes",
     );
     ask_all(&mut client, "MSET kept 1 revoked 1 flipped 1, RPUSH jobs a b, SELECT 2, SET timer 1 EX 9999");
-    ask_all(&mut client, "SELECT 1, SET cached 1, SELECT 0, SET session 1 PX 3000");
+    ask_all(&mut client, "SELECT 1, SET cached 1, SELECT 0");
     let since = scene.now();
     let mut bad = proxy.connect();
-    ask_all(&mut bad, "SET session 2, PEXPIRE kept 1, DEL revoked, SET flipped 2, LPOP jobs");
+    ask_all(&mut bad, "PEXPIRE kept 1, DEL revoked, SET flipped 2, LPOP jobs");
+    ask_all(&mut client, "SET session 1 PX 5000");
+    ask_all(&mut bad, "SET session 2");
     ask_all(&mut bad, "SELECT 2, PEXPIRE timer 1, SELECT 1, SET cached 2");
     ask_all(&mut client, "DEL revoked, SET flipped 3, SET flipped 2");
+    ask_all(&mut client, "SELECT 1");
+    let mut pages = 0;
     wait_until("the key is evicted", || {
-        overfill_cache(&mut client);
+        pages += 1;
+        client.call(&["SET", &format!("page:{pages}"), &"x".repeat(100_000)]);
         bad.ask("EXISTS cached") == Reply::Integer(0)
     });
-    ask_all(&mut client, "CONFIG SET db1-bytes-max 1gb, SELECT 0, SET clock 1 PX 3000");
+    ask_all(&mut client, "CONFIG SET db1-bytes-max 1gb, SELECT 0, SET clock 1 PX 5000");
     wait_until("the old TTL has passed", || client.ask("EXISTS clock") == Reply::Integer(0));
 
     let ended = scene.undo(&since, &flags);
