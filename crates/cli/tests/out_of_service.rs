@@ -29,7 +29,7 @@ fn a_server_without_a_majority_disconnects_its_clients() {
         let table = cluster.run_at(3, &["status"]).stdout;
         table.contains("candidate")
             && table.contains("no leader is reachable: server 3 is cut off from servers 1 and 2")
-            && table.contains("$ pontoon recover")
+            && table.contains("docs/operations/recover.md")
     };
     wait_until("`pontoon status` reaches the server", names_the_others);
 
