@@ -157,7 +157,18 @@ impl Search<'_> {
     fn read_users(&mut self, segments: &[Object]) -> Result<(), Failure> {
         let result = self.catalog.windows().into_iter().try_for_each(|window| {
             let Some((plan, _)) = self.plan(window, segments)? else { return Ok(()) };
-            self.archive.replay_users(&plan, |users| self.names.learn(users)).map(drop)
+            if plan.base.parent.is_none() {
+                return self.archive.replay_users(&plan, |users| self.names.learn(users)).map(drop);
+            }
+            // A split's base is empty, so the state has to be derived from the parent's.
+            let directory = temporary_directory()?;
+            let machine = &mut load_base(self.archive, &plan.base, directory.path())?.machine;
+            replay(self.archive, &plan, OnCorruption::Warn, machine, |machine, _, entries, _| {
+                entries.chunks(1).try_for_each(|entry| {
+                    self.names.learn(machine.users());
+                    machine.apply_all(entry).map(drop).map_err(not_applied)
+                })
+            })
         });
         match result {
             Err(failure) if self.args.filter.users.is_empty() => {
