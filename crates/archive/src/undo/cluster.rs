@@ -9,7 +9,7 @@ use pontoon_migrate::copy::{Target, Words, on_key};
 
 use super::{
     follower::Follower,
-    record::Record,
+    record::{Image, Record},
     swap::{Version, read_digest},
     tracker::Tracker,
 };
@@ -96,6 +96,10 @@ impl Cluster {
                 let staged = is_staged.then(|| self::revision(next())).transpose()?;
                 let version = Version { revision, digest };
                 let likeness = match old.is_missing() && version.is_missing() {
+                    // Only the log shows whether someone has deleted the key again.
+                    true if follower.is_stalled && records[at].image != Image::Missing => {
+                        Likeness::StillMissing
+                    }
                     true if trace::last_write(revision) <= follower.moment().index => Likeness::Same,
                     true => Likeness::StillMissing,
                     false if old == version => Likeness::Same,

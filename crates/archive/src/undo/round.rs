@@ -204,6 +204,9 @@ impl<'a, 't> Round<'a, 't> {
             for (_, at, live) in group {
                 let record = &mut records[*at];
                 record.is_staged = live.staged.is_some();
+                if self.args.force && live.likeness == Likeness::Different {
+                    record.conflict.get_or_insert_with(|| "changed after the end of the archive".into());
+                }
                 let needs_staging = self.args.apply && record.staging_name().is_some() && !record.is_staged;
                 is_ready &= self.accepts(live) && (!needs_staging || self.has_expired(record));
                 let route = self.cluster.route(record);

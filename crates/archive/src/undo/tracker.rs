@@ -9,6 +9,7 @@ use pontoon_archive_rules::{Moment, time};
 use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
 use pontoon_kv::{
     Command, Database, EXPIRY_STREAM, Entry, Machine, Proposal, Proposals, Reply, Slot,
+    registry::{DENYOOM, LISTS_ELEMENTS},
     trace::{Effect, KeyChange, Past},
 };
 use pontoon_migrate::copy::{STAGING_PREFIX, quoted};
@@ -21,13 +22,18 @@ use super::{
 };
 use crate::{
     archive::Archive,
-    args::FilterArgs,
+    args::{FilterArgs, UNDO_COMMAND},
     history::writer::{Names, Sender, Writer, labels, read_past},
     restore::not_applied,
 };
 
 /// Maximum number of writers whose selected writes are counted separately.
 const WRITERS_MAX: usize = 20;
+
+/// The commands that remove what their sender has named. Unlike a pop or a trim, they say that it
+/// must stay away, even if it's already missing. `DEL` is traced, so it's also found in scripts.
+const REMOVALS: &str =
+    "getdel delex hdel hgetdel lrem srem zrem xdel xdelex xack xackdel json.del json.forget";
 
 pub(super) struct Tracker<'a> {
     filter: &'a FilterArgs,
@@ -86,20 +92,40 @@ impl Tracker<'_> {
         let (past, steps) = machine.apply_traced(applied.entry).map_err(not_applied)?;
         let past = Arc::new(Mutex::new(past));
         let moment = Moment::of(machine);
+        let request_at = |names: &Names, position: usize| match &applied.proposals[position] {
+            Proposal::Server { command, write_id, .. } if !command.is_eviction() => Some(Request {
+                applied,
+                moment,
+                place: moment.index.0 * Proposals::PROPOSALS_MAX as u64 + position as u64,
+                command,
+                writer: names.writer(&Sender::of(command, *write_id)),
+                labels: labels(command).collect(),
+                past: &past,
+            }),
+            _ => None,
+        };
+        // A request that has changed nothing has no step.
+        let mut with_removals = (0..applied.proposals.len())
+            .filter(|position| match &applied.proposals[*position] {
+                Proposal::Server { command, .. } => command.parts().iter().any(is_removal),
+                _ => false,
+            })
+            .peekable();
+        let mut check_removals = |tracker: &mut Tracker, end: usize| -> Result<(), Failure> {
+            while let Some(position) = with_removals.next_if(|position| *position < end) {
+                if let Some(request) = request_at(&tracker.names, position) {
+                    for part in request.command.parts().iter().filter(|part| is_removal(part)) {
+                        part.keys().try_for_each(|key| tracker.on_removal(&request, part.database(), key))?;
+                    }
+                }
+            }
+            Ok(())
+        };
         for step in steps {
             if let Some(position) = step.position
-                && let Proposal::Server { command, write_id, .. } = &applied.proposals[position]
-                && !command.is_eviction()
+                && let Some(request) = request_at(&self.names, position)
             {
-                let request = Request {
-                    applied,
-                    moment,
-                    place: moment.index.0 * Proposals::PROPOSALS_MAX as u64 + position as u64,
-                    command,
-                    writer: self.names.writer(&Sender::of(command, *write_id)),
-                    labels: labels(command).collect(),
-                    past: &past,
-                };
+                check_removals(self, position)?;
                 self.on_request(machine, &request, &step.changes)?;
             }
             for KeyChange { database, key, effect } in &step.changes {
@@ -110,7 +136,7 @@ impl Tracker<'_> {
             }
             past.lock().advance(step).map_err(not_applied)?;
         }
-        Ok(())
+        check_removals(self, usize::MAX)
     }
 
     fn on_request(
@@ -123,7 +149,7 @@ impl Tracker<'_> {
         let mut written: BTreeMap<(Database, &Bytes), bool> = BTreeMap::new();
         for change in changes.iter().filter(|change| change.effect.is_write()) {
             *written.entry((change.database, &change.key)).or_default() |=
-                change.effect == Effect::Consumption;
+                change.effect == Effect::Consumption || request.reads_and_trims(&change.key);
         }
         let mut keys = Vec::new();
         for ((database, key), is_consumed) in written {
@@ -131,6 +157,8 @@ impl Tracker<'_> {
                 keys.push((database, key, is_consumed));
             }
         }
+        let is_anonymous = !self.filter.users.is_empty() && request.writer.user.is_none();
+        self.anonymous += u64::from(is_anonymous && self.may_match(request));
         let matches = self.matches(request);
         let flushes = changes.iter().filter(|change| change.effect == Effect::Flush);
         let mut has_flushed = false;
@@ -149,15 +177,9 @@ impl Tracker<'_> {
             keys.iter()
                 .try_for_each(|(database, key, _)| self.block(*database, key, || request.blame("changed")))?;
         }
-        // Someone who deletes a missing key, such as a revoked credential, doesn't want it back.
         for KeyChange { database, key, effect } in changes {
-            let is_own =
-                is_selected || !request.labels.is_empty() || matches && self.filter.has_key(*database, key);
-            if *effect == Effect::RemovalOfMissing
-                && !is_own
-                && self.ledger.get(*database, key)?.is_some_and(|record| record.image != Image::Missing)
-            {
-                self.block(*database, key, || request.blame("deleted again"))?;
+            if *effect == Effect::RemovalOfMissing && !is_selected && request.labels.is_empty() {
+                self.on_removal(request, *database, key)?;
             }
         }
         if is_selected || has_flushed {
@@ -169,21 +191,36 @@ impl Tracker<'_> {
         Ok(())
     }
 
+    /// Someone who removes what is already missing, such as a revoked credential, doesn't want it back.
+    fn on_removal(&mut self, request: &Request, database: Database, key: &Bytes) -> Result<(), Failure> {
+        let is_own = self.matches(request) && self.filter.has_key(database, key);
+        if !is_own && self.ledger.get(database, key)?.is_some_and(|record| record.image != Image::Missing) {
+            self.block(database, key, || request.blame("deleted again"))?;
+        }
+        Ok(())
+    }
+
     /// Whether a request passes the filters, apart from those on its keys.
-    fn matches(&mut self, request: &Request) -> bool {
-        let Request { applied, moment, command, writer, labels, .. } = request;
+    fn matches(&self, request: &Request) -> bool {
+        self.may_match(request) && self.filter.has_writer(&request.writer)
+    }
+
+    /// Like [`matches`](Self::matches), but ignores the writer.
+    fn may_match(&self, request: &Request) -> bool {
+        let Request { applied, moment, command, labels, .. } = request;
         let filter = self.filter;
         let has_command =
             |part: &Command| !part.is_read() && filter.has_command(part.name(), !labels.is_empty());
-        let may_match = applied.is_early
+        // Otherwise, repeating a command with a relative time would put the damage back.
+        let selects_undos = filter.entry.is_some() || filter.command.iter().any(|name| name == UNDO_COMMAND);
+        applied.is_early
+            && (labels.is_empty() || selects_undos)
             && filter.overlaps(*moment, *moment)
             && filter
                 .entry
                 .and_then(|entry| entry.shard)
                 .is_none_or(|shard| shard == applied.archive.shard.id)
-            && (filter.command.is_empty() || command.parts().iter().any(has_command));
-        self.anonymous += u64::from(may_match && !filter.users.is_empty() && writer.user.is_none());
-        may_match && filter.has_writer(writer)
+            && (filter.command.is_empty() || command.parts().iter().any(has_command))
     }
 
     /// Recognizes the write that has restored a key to its image, and the one that has taken that
@@ -302,7 +339,22 @@ fn block(record: &mut Record, reason: impl FnOnce() -> String) -> bool {
     is_new
 }
 
+fn is_removal(command: &Command) -> bool {
+    !command.stores_data() && REMOVALS.split(' ').any(|name| name == command.name())
+}
+
 impl Request<'_> {
+    /// Whether a transaction lists a key's elements and then removes some, which is a pop by hand.
+    fn reads_and_trims(&self, key: &Bytes) -> bool {
+        let parts = self.command.parts();
+        let names_key = |part: &&Command| part.keys().any(|own| own == key);
+        let is_listing = |part: &Command| part.is_read() && part.spec().has(LISTS_ELEMENTS);
+        let Some(first) = parts.iter().position(|part| is_listing(part) && names_key(&part)) else {
+            return false;
+        };
+        parts[first..].iter().filter(names_key).any(|part| !part.is_read() && !part.spec().has(DENYOOM))
+    }
+
     /// Says who did something to a key, when, and with which command.
     fn blame(&self, verb: &str) -> String {
         let mut writes = self.command.parts().iter().filter(|part| !part.is_read());

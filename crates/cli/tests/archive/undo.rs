@@ -176,6 +176,7 @@ fn an_undo_can_be_undone_and_then_repeated() {
     let restored = [array(&["a", "1"]), array(&["1", "2"]), array(&["1"])];
     assert_eq!(values(&mut client), restored);
 
+    scene.undo(&until, &["--key", "*", "--apply"]).expect(1, &["no archived write"]);
     scene.undo(&until, &["--command", "undo", "--apply"]).expect(0, &["restored: 3"]);
     assert_eq!(client.ask("MGET h l s"), array(&["bad"; 3]));
     scene.undo(&since, &flags).expect(0, &["restored: 3"]);
@@ -224,23 +225,44 @@ fn expiry_and_eviction_are_nobodys_work_but_no_job_is_repeated() {
 }
 
 #[test]
+fn removals_without_effect_and_pops_by_hand_are_conflicts() {
+    let scene = Scene::start(Cluster::start(1, &[]), &[]);
+    let mut client = scene.cluster.connect(1);
+    let proxy = Proxy::start(&scene.cluster, &[]);
+    ask_all(&mut client, "SADD admins ann bob, HSET keys a 1, SET token 1, RPUSH idle a, RPUSH jobs a b");
+    let since = scene.now();
+    let mut bad = proxy.connect();
+    ask_all(&mut bad, "DEL admins, DEL keys, DEL token, DEL idle, LREM idle 0 a");
+    ask_all(&mut bad, "MULTI, LRANGE jobs 0 0, LTRIM jobs 1 -1, EXEC");
+    ask_all(&mut client, "SREM admins bob, MULTI, HDEL keys a, SET other 1, EXEC, GETDEL token, LPOP idle");
+    let ended = scene.undo(&since, &["--proxy", &scene.id_of(&proxy), "--apply"]);
+    ended.expect(2, &["restored: 1,"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 jobs", "0 keys", "0 token"]);
+    assert_eq!([client.ask("EXISTS admins keys token"), client.ask("LLEN idle")], [0, 1].map(Reply::Integer));
+}
+
+#[test]
 fn writes_after_the_end_of_the_archive_are_never_overwritten() {
     let scene = Scene::start(Cluster::start(1, &[]), &[]);
     let mut client = scene.cluster.connect(1);
     ask_all(&mut client, "MSET free 1 back 1 gone 1 again 1 from 1, XADD s 1-1 a b, XGROUP CREATE s g 0");
+    ask_all(&mut client, "SELECT 1, SET revoked 1");
     let since = scene.now();
+    ask_all(&mut client, "DEL revoked, SELECT 0");
     ask_all(&mut client, "SET free 2, SET back 2, SET gone 2, DEL again, RENAME from to, XADD s 2-1 a b");
     scene.archive.await_writes(&scene.cluster);
     scene.archiver.signal(Signal::SIGSTOP);
     ask_all(&mut client, "SET back 3, SET back 2, DEL gone, SET again 3, DEL again, APPEND to 1");
     // This doesn't change the stream's revision.
-    ask_all(&mut client, "XREADGROUP GROUP g worker STREAMS s >");
+    ask_all(&mut client, "XREADGROUP GROUP g worker STREAMS s >, SELECT 1, DEL revoked, SELECT 0");
 
     let flags = ["--key", "[^m]*", "--apply", "--wait", "1s"];
     let ended = scene.undo(&since, &flags);
+    scene.undo(&since, &["--key", "back", "--force", "--wait", "1s"]).expect(1, &["forced: changed after"]);
     scene.archiver.signal(Signal::SIGCONT);
     ended.expect(1, &["is the archiver running?", "restored: 1,"]);
-    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 again", "0 back", "0 from", "0 gone", "0 s", "0 to"]);
+    let expected = ["0 again", "0 back", "0 from", "0 gone", "0 s", "0 to", "1 revoked"];
+    assert_eq!(Vec::from_iter(conflicts(&ended)), expected);
     assert_eq!(client.ask("MGET free back to"), array(&["1", "2", "11"]));
     assert_eq!([client.ask("EXISTS gone again from"), client.ask("XLEN s")], [0, 2].map(Reply::Integer));
 }
@@ -277,11 +299,13 @@ fn an_encrypted_archive_is_followed_across_a_split() {
     fs::write(&file, identity.to_string().expose_secret()).unwrap();
     let mut scene = Scene::start(cluster, &["--encrypt-to", &identity.to_public().to_string()]);
     send_each(&mut scene.cluster.connect(1), 0..100, "SET k# old");
+    scene.cluster.connect(1).ask("ACL SETUSER billing on >secret ~* +@all");
     let since = scene.now();
     send_each(&mut scene.cluster.connect(1), 0..50, "GETSET k# bad");
     scene.cluster.split(1, 8192, &[2]);
     let proxy = Proxy::start(&scene.cluster, &[]);
     let mut client = proxy.connect();
+    ask_all(&mut client, "AUTH billing secret");
     send_each(&mut client, 40..100, "GETSET k# worse");
     send_each(&mut client, 0..10, "SET k# good");
     wait_until("the new shard", || scene.archive.run("history", &[]).stdout.contains("Shard 8192 of the"));
@@ -290,6 +314,8 @@ fn an_encrypted_archive_is_followed_across_a_split() {
     scene.undo(&since, &flags).expect(2, &["restored: 90,", "conflicts: 10,"]);
     let value = |number| bulk(if number < 10 { "good" } else { "old" });
     assert_eq!(send_each(&mut client, 0..100, "GET k#"), Vec::from_iter((0..100).map(value)));
+    let flags = ["--since", &since, "--user", "billing", "--identity-file", file.to_str().unwrap()];
+    assert_eq!(scene.archive.run("history", &flags).expect(0, &[]).stdout.lines().count(), 70);
 }
 
 #[test]
