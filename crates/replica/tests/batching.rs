@@ -39,7 +39,8 @@ fn a_batch_ends_at_the_next_tick_or_when_it_is_full() {
 
 #[test]
 fn a_batch_ends_when_the_whole_log_is_committed() {
-    assert_eq!(applies(holding().append(4, 10, 4)), ["apply 1-4"]);
+    // Raft hands over the newly committed entries in steps, because the last one isn't stored yet.
+    assert_eq!(applies(holding().append(4, 10, 4)), ["apply 1-2", "apply 3", "apply 4"]);
 }
 
 #[test]
