@@ -176,7 +176,7 @@ fn an_undo_can_be_undone_and_then_repeated() {
     let restored = [array(&["a", "1"]), array(&["1", "2"]), array(&["1"])];
     assert_eq!(values(&mut client), restored);
 
-    scene.undo(&until, &["--key", "*", "--apply"]).expect(1, &["no archived write"]);
+    scene.undo(&until, &["--key", "[hls]", "--apply"]).expect(1, &["no archived write"]);
     scene.undo(&until, &["--command", "undo", "--apply"]).expect(0, &["restored: 3"]);
     assert_eq!(client.ask("MGET h l s"), array(&["bad"; 3]));
     scene.undo(&since, &flags).expect(0, &["restored: 3"]);
