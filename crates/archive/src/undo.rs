@@ -1,4 +1,5 @@
-//! `pontoon undo`: reverses selected writes in a running cluster. See `docs/internals/design/undo.md`.
+//! `pontoon undo`: reverses selected writes in a running cluster.
+//! See `docs/internals/design/undo.md`.
 //!
 //! 1. A [`follower`] replays each shard's archive once, from before `--since` up to the present.
 //! 2. Meanwhile, the [`tracker`] saves the [`image`] of each key before its first selected write,

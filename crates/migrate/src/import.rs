@@ -88,8 +88,8 @@ fn is_mistyped_url(source: &Path) -> bool {
     !Source::is_url(&text) && (text.contains('@') || text.contains(":/")) && !source.exists()
 }
 
-/// Checks, starts, resumes, finishes or aborts an import, as selected by `args`. Once `is_interrupted`
-/// returns true, `--finish` withdraws its request and lifts its fence.
+/// Checks, starts, resumes, finishes or aborts an import, as selected by `args`.
+/// Once `is_interrupted` returns true, `--finish` withdraws its request and lifts its fence.
 ///
 /// # Errors
 ///
