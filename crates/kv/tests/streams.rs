@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use pontoon_kv::{Command, CommandError, Database, Limits, Reply, blocking::delay_ms};
+use pontoon_kv::{Command, CommandError, Database, FeatureLevel, Limits, Reply, blocking::delay_ms};
 
 use crate::common::*;
 
@@ -237,6 +237,35 @@ fn a_read_of_pending_entries_is_complete_or_an_error() {
     group.set_limits(Limits { value_bytes_max: 1 << 10, reply_bytes_max: 1 << 10, ..group.limits });
     assert_eq!(group.serve("XREADGROUP GROUP g c STREAMS s 0"), Reply::from(CommandError::REPLY_TOO_LARGE));
     assert_eq!(delivered(group.serve("XREADGROUP GROUP g c COUNT 2 STREAMS s 0")), ["1-0", "2-0"]);
+}
+
+#[test]
+fn a_count_is_delivered_in_full_from_level_4() {
+    for (mut group, expected) in
+        [(Group::at_level(FeatureLevel::THIRD), [10_000, 10_000, 50]), (Group::new(), [12_000, 11_000, 100])]
+    {
+        fill(&mut group, 13_000);
+        let empty: Vec<_> = (1..200).map(|number| format!("empty:{number}")).collect();
+        let create = empty.iter().map(|key| command(&format!("XGROUP CREATE {key} g 0 MKSTREAM")));
+        group.execute(Command::batch(create.collect::<Vec<_>>()));
+        let many = format!("COUNT 100 STREAMS s {}{}", empty.join(" "), " >".repeat(200));
+        let counts = ["COUNT 12000 STREAMS s >", "MAXCOUNT 11000 CLAIM 0 STREAMS s >", &many]
+            .map(|options| delivered(group.serve(&format!("XREADGROUP GROUP g c {options}"))).len());
+        assert_eq!(counts, expected);
+    }
+}
+
+#[test]
+fn a_count_that_exceeds_a_limit_fails_unless_it_stands_for_everything() {
+    let mut group = Group::new();
+    fill(&mut group, 500);
+    group.set_limits(Limits { value_bytes_max: 1 << 10, reply_bytes_max: 1 << 10, ..group.limits });
+    for read in ["XREADGROUP GROUP g c COUNT 500 STREAMS s >", "XREAD COUNT 500 STREAMS s 0"] {
+        assert_eq!(group.execute(command(read)), Reply::from(CommandError::REPLY_TOO_LARGE), "{read}");
+    }
+    let read = |_| delivered(group.serve("XREADGROUP GROUP g c COUNT 100001 STREAMS s >"));
+    let all: Vec<_> = (1..=500).map(|id| format!("{id}-0")).collect();
+    assert_eq!((0..500).map(read).take_while(|ids| !ids.is_empty()).flatten().collect::<Vec<_>>(), all);
 }
 
 #[test]

@@ -162,8 +162,8 @@ fn no_such_group(key: &[u8], group: &[u8]) -> String {
     format!("NOGROUP No such key '{key}' or consumer group '{group}'")
 }
 
-/// Maximum number of entries that one command delivers or claims. Each delivery changes several
-/// pages, so more entries would be too much work for one command.
+/// Maximum number of entries that one command delivers or claims, if it may stop early. Each
+/// delivery changes several pages, so more entries could be too much work for one command.
 fn delivered_max(call: &Call) -> u64 {
     /// Upper bound for the steps of one delivery, in a group with millions of pending entries.
     const DELIVERY_STEPS: u64 = 100;
