@@ -156,6 +156,31 @@ fn no_write_crosses_the_boundary_of_an_imported_database() {
 }
 
 #[test]
+fn a_finished_import_of_some_databases_is_remembered_through_later_imports() {
+    let mut group = Group::new();
+    for (epoch, scope, end, moved) in [
+        (0, "", "FINISH", None),
+        (2, "@7", "FINISH", Some("7")),
+        (4, "@8", "ABORT", Some("7")),
+        (6, "", "FINISH", Some("7")),
+        (8, "@0,15", "FINISH", Some("0,7,15")),
+    ] {
+        let own = epoch + 1;
+        run(
+            &mut group,
+            &[
+                (&format!("IMPORT BEGIN {epoch}{scope} id source"), "Map"),
+                (&format!("IMPORT CUTOVER {own} 1"), "Ok"),
+                (&format!("IMPORT {end} {own}"), "Ok"),
+            ],
+        );
+        let Reply::Map(fields) = group.run("IMPORT STATUS") else { panic!("there is no status") };
+        let found = fields.into_iter().find(|(name, _)| *name == value("moved"));
+        assert_eq!(found.map(|(_, databases)| databases), moved.map(value), "after epoch {epoch}");
+    }
+}
+
+#[test]
 fn nothing_expires_until_the_import_has_finished() {
     let mut group = Group::new();
     // The reaper is left in the middle of the expiry records, after those that the import writes.

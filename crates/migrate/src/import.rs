@@ -49,7 +49,7 @@ use std::{
 };
 
 use pontoon_cli_support::{
-    remote::import::{ImportState, Status},
+    remote::import::{ImportState, Status, name_target},
     terminal::{failure::Failure, output::print_line},
     url::UrlError,
 };
@@ -125,9 +125,13 @@ pub fn run(args: ImportArgs, is_interrupted: &dyn Fn() -> bool) -> Result<(), Fa
         let shards = &mut cluster.into_shards(args.check)?;
         shards.confine(&filter.targets())?;
         let reserved = shards.each(|cluster| {
-            // A reservation would replace the record by which a rerun is recognized.
-            let is_rerun = |last: Status| last.state == ImportState::Finished && last.source == *source;
-            if args.check || cluster.status()?.is_some_and(is_rerun) {
+            // A reservation would replace the record by which a rerun is recognized, and refuse the
+            // writes of a team that has already moved.
+            let is_rerun = |last: Status, cluster: &ImportClient| {
+                last.state == ImportState::Finished && last.source == *source
+                    || !args.restart && !cluster.moved(Some(&last)).is_empty()
+            };
+            if args.check || cluster.status()?.is_some_and(|last| is_rerun(last, cluster)) {
                 Ok(())
             } else {
                 cluster.reserve(source)
@@ -404,6 +408,7 @@ fn prepare(
 ) -> Result<Start, Failure> {
     let last = cluster.status()?;
     let occupied = cluster.occupied()?;
+    let moved = cluster.moved(last.as_ref());
     // A restart empties only the databases of the open import.
     let would_keep_keys = |open: &Status| occupied.iter().any(|database| open.is_beside(&[*database]));
     match last {
@@ -413,6 +418,11 @@ fn prepare(
             let has_data = !occupied.is_empty() || cluster.has_blocking_functions()?;
             Ok(Start::Finished { source: last.source, has_data })
         }
+        _ if occupied.is_empty() && !moved.is_empty() && !restarts => Err(Failure::new(format_args!(
+            "nothing was done, because an import into {} has already finished, and repeating it would bring \
+             back the keys that have been deleted since. Choose another target, or add --restart",
+            name_target(&moved)
+        ))),
         _ if occupied.is_empty() && !cluster.has_blocking_functions()? => Ok(Start::At(None)),
         _ => Err(cluster.not_empty()),
     }

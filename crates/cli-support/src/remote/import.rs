@@ -39,6 +39,8 @@ pub struct Status {
     pub position: String,
     /// The databases that the import is confined to. Empty if it has the whole cluster.
     pub databases: Vec<u64>,
+    /// The databases that this import or an earlier one was confined to, and has finished.
+    pub moved: Vec<u64>,
 }
 
 impl Status {
@@ -51,6 +53,8 @@ impl Status {
             "finished" => ImportState::Finished,
             _ => ImportState::Aborted,
         };
+        let [databases, moved]: [Vec<u64>; 2] = ["databases", "moved"]
+            .map(|name| fields.remove(name).unwrap_or_default().split(',').flat_map(str::parse).collect());
         Some(Status {
             state,
             source: fields.remove("source")?,
@@ -59,12 +63,8 @@ impl Status {
             operations: fields.get("operations")?.parse().ok()?,
             offset: fields.get("offset")?.parse().ok()?,
             position: fields.remove("position")?,
-            databases: fields
-                .remove("databases")
-                .unwrap_or_default()
-                .split(',')
-                .flat_map(str::parse)
-                .collect(),
+            databases,
+            moved,
         })
     }
 

@@ -115,6 +115,16 @@ fn a_rerun_does_not_refill_a_drained_database() {
         drain();
         is_refused(&import);
     }
+
+    // Another team's import replaces the record of the last one.
+    pontoon(&cluster, &["import", &url, "--scan", "--databases", "0:2"]).expect(0, &["imported"]);
+    for source in [&[url.as_str()][..], &[url.as_str(), "--scan"], &[file.to_str().unwrap()]] {
+        is_refused(&[&["import", "--databases", "0:1"], source].concat());
+    }
+    assert!(words(cluster.connect(1).call(&["IMPORT", "STATUS"])).starts_with("state finished"));
+    pontoon(&cluster, &["import", &url, "--scan", "--databases", "0:1", "--restart"])
+        .expect(0, &["imported"]);
+    drain();
 }
 
 #[test]

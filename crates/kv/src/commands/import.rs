@@ -77,9 +77,12 @@ fn status(call: &mut Call) -> Result<Reply, Failure> {
         ("offset", Reply::length(import.offset)),
         ("position", call.text(import.position)?),
     ];
-    if import.scope != Scope::Cluster {
-        let numbers: Vec<_> = import.scope.databases().map(|database| database.to_string()).collect();
-        fields.push(("databases", call.text(numbers.join(",").into())?));
+    for (name, bits) in [("databases", import.scope.bits()), ("moved", import.moved)] {
+        if bits != 0 {
+            let numbers: Vec<_> =
+                Scope::Databases(bits).databases().map(|database| database.to_string()).collect();
+            fields.push((name, call.text(numbers.join(",").into())?));
+        }
     }
     Ok(Reply::Map(fields.into_iter().map(|(name, value)| (Reply::Bytes(name.into()), value)).collect()))
 }
@@ -97,6 +100,7 @@ fn begin(call: &mut Call) -> Result<Reply, Failure> {
     if call.system_record(SPLIT, b"")?.is_some() {
         return Err(SPLITTING.into());
     }
+    let moved = old.as_ref().map_or(0, |old| old.moved);
     let (operations, offset, position, scope) = match old.filter(|old| old.phase.is_open()) {
         Some(old) if old.id == id && (!id.is_empty() || old.scope == scope) => {
             (old.operations, old.offset, old.position, old.scope)
@@ -117,6 +121,7 @@ fn begin(call: &mut Call) -> Result<Reply, Failure> {
         offset,
         position,
         scope,
+        moved,
     });
     status(call)
 }
@@ -251,7 +256,8 @@ fn abort(call: &mut Call) -> Result<Reply, Failure> {
 
 fn end(call: &mut Call, phase: Phase) -> Result<Scope, Failure> {
     let old = open(call)?;
-    let ended = Import { phase, epoch: old.epoch + 1, ..old };
+    let moved = if phase == Phase::Finished { old.moved | old.scope.bits() } else { old.moved };
+    let ended = Import { phase, epoch: old.epoch + 1, moved, ..old };
     call.put_import(&ended);
     Ok(ended.scope)
 }

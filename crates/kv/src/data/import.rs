@@ -25,6 +25,9 @@ pub(crate) struct Import {
     /// The source position after these operations, opaque to everything but the importer.
     pub(crate) position: Bytes,
     pub(crate) scope: Scope,
+    /// The bits of every [`Scope::Databases`] whose import has finished, including earlier ones.
+    /// Their clients may have consumed the data since, so importers don't fill them again.
+    pub(crate) moved: u16,
 }
 
 /// The data that belongs to an import while it's open.
@@ -37,6 +40,14 @@ pub(crate) enum Scope {
 }
 
 impl Scope {
+    /// The databases that the scope names, which are none for the whole cluster.
+    pub(crate) fn bits(self) -> u16 {
+        match self {
+            Scope::Cluster => 0,
+            Scope::Databases(bits) => bits,
+        }
+    }
+
     pub(crate) fn contains(self, database: Database) -> bool {
         match self {
             Scope::Cluster => true,
@@ -94,8 +105,11 @@ impl Encoding for Import {
         out.push(self.phase as u8);
         [self.epoch, self.operations, self.offset].into_iter().for_each(|number| put_varint(out, number));
         [&self.id, &self.source, &self.position].into_iter().for_each(|text| put_bytes(out, text));
-        if let Scope::Databases(bits) = self.scope {
-            put_varint(out, bits.into());
+        if self.scope != Scope::Cluster || self.moved != 0 {
+            put_varint(out, self.scope.bits().into());
+        }
+        if self.moved != 0 {
+            put_varint(out, self.moved.into());
         }
     }
 
@@ -109,13 +123,16 @@ impl Encoding for Import {
             id: from.bytes()?,
             source: from.bytes()?,
             position: from.bytes()?,
-            scope: match from.remaining() {
+            scope: match read_optional_bits(from)? {
                 0 => Scope::Cluster,
-                _ => match u16::try_from(from.varint()?) {
-                    Ok(bits @ 1..) => Scope::Databases(bits),
-                    _ => return Err(DecodeError::Invalid("the import's databases are out of range")),
-                },
+                bits => Scope::Databases(bits),
             },
+            moved: read_optional_bits(from)?,
         })
     }
+}
+
+fn read_optional_bits(from: &mut Decoder) -> Result<u16, DecodeError> {
+    let bits = if from.remaining() == 0 { 0 } else { from.varint()? };
+    u16::try_from(bits).map_err(|_| DecodeError::Invalid("the import's databases are out of range"))
 }

@@ -266,6 +266,12 @@ impl ImportClient {
         Ok(used)
     }
 
+    /// Returns the databases of a new import into which another has already finished.
+    pub(crate) fn moved(&self, last: Option<&Status>) -> Vec<u64> {
+        let moved = last.iter().flat_map(|last| &last.moved);
+        moved.copied().filter(|database| self.databases.contains(database)).collect()
+    }
+
     /// Whether there are functions that keep an import from taking the whole cluster.
     pub(crate) fn has_blocking_functions(&mut self) -> Result<bool, Failure> {
         // The other shards only have copies.
