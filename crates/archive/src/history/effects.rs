@@ -45,7 +45,7 @@ pub(super) fn apply<S: Store>(
                 Effect::Expiry | Effect::FieldExpiry => {
                     writes.push(Write::anonymous(Action::Expiry(*database, key.clone())));
                 }
-                Effect::RemovalOfMissing => {}
+                Effect::RemovalOfMissing | Effect::AdditionOfPresent => {}
             }
         }
         if let Some(position) = step.position.filter(|_| is_flushed || !changed.is_empty())

@@ -30,11 +30,6 @@ use crate::{
 /// Maximum number of writers whose selected writes are counted separately.
 const WRITERS_MAX: usize = 20;
 
-/// The commands that remove what their sender has named. Unlike a pop or a trim, they say that it
-/// must stay away, even if it's already missing. `DEL` is traced, so it's also found in scripts.
-const REMOVALS: &str =
-    "getdel delex hdel hgetdel lrem srem zrem xdel xdelex xack xackdel json.del json.forget";
-
 pub(super) struct Tracker<'a> {
     filter: &'a FilterArgs,
     pub(super) ledger: Ledger,
@@ -104,28 +99,10 @@ impl Tracker<'_> {
             }),
             _ => None,
         };
-        // A request that has changed nothing has no step.
-        let mut with_removals = (0..applied.proposals.len())
-            .filter(|position| match &applied.proposals[*position] {
-                Proposal::Server { command, .. } => command.parts().iter().any(is_removal),
-                _ => false,
-            })
-            .peekable();
-        let mut check_removals = |tracker: &mut Tracker, end: usize| -> Result<(), Failure> {
-            while let Some(position) = with_removals.next_if(|position| *position < end) {
-                if let Some(request) = request_at(&tracker.names, position) {
-                    for part in request.command.parts().iter().filter(|part| is_removal(part)) {
-                        part.keys().try_for_each(|key| tracker.on_removal(&request, part.database(), key))?;
-                    }
-                }
-            }
-            Ok(())
-        };
         for step in steps {
             if let Some(position) = step.position
                 && let Some(request) = request_at(&self.names, position)
             {
-                check_removals(self, position)?;
                 self.on_request(machine, &request, &step.changes)?;
             }
             for KeyChange { database, key, effect } in &step.changes {
@@ -136,7 +113,7 @@ impl Tracker<'_> {
             }
             past.lock().advance(step).map_err(not_applied)?;
         }
-        check_removals(self, usize::MAX)
+        Ok(())
     }
 
     fn on_request(
@@ -177,9 +154,10 @@ impl Tracker<'_> {
             keys.iter()
                 .try_for_each(|(database, key, _)| self.block(*database, key, || request.blame("changed")))?;
         }
-        for KeyChange { database, key, effect } in changes {
-            if *effect == Effect::RemovalOfMissing && !is_selected && request.labels.is_empty() {
-                self.on_removal(request, *database, key)?;
+        for change in changes {
+            let is_unneeded = matches!(change.effect, Effect::RemovalOfMissing | Effect::AdditionOfPresent);
+            if is_unneeded && !is_selected && request.labels.is_empty() {
+                self.on_unneeded(request, change)?;
             }
         }
         if is_selected || has_flushed {
@@ -191,11 +169,16 @@ impl Tracker<'_> {
         Ok(())
     }
 
-    /// Someone who removes what is already missing, such as a revoked credential, doesn't want it back.
-    fn on_removal(&mut self, request: &Request, database: Database, key: &Bytes) -> Result<(), Failure> {
-        let is_own = self.matches(request) && self.filter.has_key(database, key);
-        if !is_own && self.ledger.get(database, key)?.is_some_and(|record| record.image != Image::Missing) {
-            self.block(database, key, || request.blame("deleted again"))?;
+    /// Someone who removes what is already missing, such as a revoked credential, doesn't want it
+    /// back. Likewise, someone who adds a member that is already present relies on it.
+    fn on_unneeded(&mut self, request: &Request, change: &KeyChange) -> Result<(), Failure> {
+        let KeyChange { database, key, effect } = change;
+        let is_addition = *effect == Effect::AdditionOfPresent;
+        let is_own = self.matches(request) && self.filter.has_key(*database, key);
+        let would_revert = |record: Record| is_addition || record.image != Image::Missing;
+        if !is_own && self.ledger.get(*database, key)?.is_some_and(would_revert) {
+            let verb = if is_addition { "added to again" } else { "deleted again" };
+            self.block(*database, key, || request.blame(verb))?;
         }
         Ok(())
     }
@@ -337,10 +320,6 @@ fn block(record: &mut Record, reason: impl FnOnce() -> String) -> bool {
         record.conflict = Some(reason());
     }
     is_new
-}
-
-fn is_removal(command: &Command) -> bool {
-    !command.stores_data() && REMOVALS.split(' ').any(|name| name == command.name())
 }
 
 impl Request<'_> {

@@ -242,6 +242,26 @@ fn removals_without_effect_and_pops_by_hand_are_conflicts() {
 }
 
 #[test]
+fn additions_and_removals_without_effect_are_conflicts_even_inside_a_script() {
+    let scene = Scene::start(Cluster::start(1, &[]), &[]);
+    let mut client = scene.cluster.connect(1);
+    let proxy = Proxy::start(&scene.cluster, &[]);
+    ask_all(&mut client, "SADD admins ann bob, SADD team ann, HSET keys a 1");
+    let since = scene.now();
+    let mut bad = proxy.connect();
+    ask_all(&mut bad, "SADD team bob, ZADD due 1 job, SREM admins bob, DEL keys");
+    ask_all(&mut bad, "SADD own a, SADD own a, SADD junk a, SET lock bad");
+    ask_all(&mut client, "SADD team bob, SREM junk b, SET lock good NX");
+    let script = "redis.call('ZADD', 'due', 1, 'job') redis.call('SREM', 'admins', 'bob') \
+        redis.call('HDEL', 'keys', 'a')";
+    assert_eq!(client.call(&["EVAL", script, "0"]), Reply::Nil);
+    let ended = scene.undo(&since, &["--proxy", &scene.id_of(&proxy), "--apply"]);
+    ended.expect(2, &["deleted: 3,", "added to again"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 due", "0 keys", "0 team"]);
+    assert_eq!([client.ask("SCARD team"), client.ask("SCARD admins")], [2, 1].map(Reply::Integer));
+}
+
+#[test]
 fn writes_after_the_end_of_the_archive_are_never_overwritten() {
     let scene = Scene::start(Cluster::start(1, &[]), &[]);
     let mut client = scene.cluster.connect(1);

@@ -9,6 +9,14 @@ use bytes::Bytes;
 
 use crate::{Database, WriteBatch};
 
+/// The commands that remove what their sender has named. Unlike a pop or a trim, they say that it
+/// must stay away, even if it's already missing. `DEL` reports each of its keys by itself.
+const REMOVALS: &str = "getdel delex hdel hgetdel lrem srem zrem xdel xdelex xack xackdel json.del \
+    json.forget persist hpersist";
+/// The commands that say that an element must be present. Those that only take a free place, such
+/// as `SETNX`, aren't listed, because their sender learns that it has lost.
+const ADDITIONS: &str = "sadd zadd geoadd pfadd setbit bf.add bf.madd bf.insert";
+
 /// What has happened to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
@@ -16,8 +24,10 @@ pub enum Effect {
     Write,
     /// A command that takes, moves or acknowledges queue elements has changed the key.
     Consumption,
-    /// `DEL` or `UNLINK` has named the key while it was missing.
+    /// A command has asked to remove the key, an element or a TTL that was already missing.
     RemovalOfMissing,
+    /// A command has asked to add an element that the key already had.
+    AdditionOfPresent,
     /// The key has expired.
     Expiry,
     /// Some or all fields of a hash have expired.
@@ -68,6 +78,28 @@ impl Tracer {
     #[cold]
     pub(crate) fn add(&mut self, database: Database, key: &[u8], effect: Effect) {
         self.changes.push(KeyChange { database, key: Bytes::copy_from_slice(key), effect });
+    }
+
+    /// Notes what a command has asked for, if it has made no write from the `first` change on.
+    #[cold]
+    pub(crate) fn add_unneeded<'a>(
+        &mut self,
+        first: usize,
+        name: &str,
+        database: Database,
+        keys: impl Iterator<Item = &'a Bytes>,
+    ) {
+        let is_in = |names: &str| names.split(' ').any(|listed| listed == name);
+        let effect = if is_in(REMOVALS) {
+            Effect::RemovalOfMissing
+        } else if is_in(ADDITIONS) {
+            Effect::AdditionOfPresent
+        } else {
+            return;
+        };
+        if !self.changes[first..].iter().any(|change| change.effect.is_write()) {
+            keys.for_each(|key| self.add(database, key, effect));
+        }
     }
 
     /// Marks the writes from the `first` change on as those of a consuming command.

@@ -170,8 +170,17 @@ impl<'a, 's> Call<'a, 's> {
                 result = result.and(Err(error.into()));
             }
             self.budget.is_undone = result.is_err();
-            if state.tracer.is_on && self.command.spec().has(CONSUMES) {
-                state.tracer.consume(savepoint.traced);
+            if state.tracer.is_on {
+                let command = self.command;
+                if command.spec().has(CONSUMES) {
+                    state.tracer.consume(savepoint.traced);
+                }
+                state.tracer.add_unneeded(
+                    savepoint.traced,
+                    command.name(),
+                    command.database(),
+                    command.keys(),
+                );
             }
             match &result {
                 Ok(_) => state.close_savepoint(),

@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fs,
     io::{BufRead, BufReader},
     process::Stdio,
     thread,
@@ -28,6 +29,11 @@ const SCRIPT: &str = "local results = {} for i, line in ipairs(ARGV) do local wo
     results[i] = (reply and not (type(reply) == 'table' and reply.err)) and 1 or 0 end return results";
 
 const CONSUMERS: [&str; 4] = ["LPOP", "SPOP", "ZPOPMIN", "XREADGROUP"];
+
+/// Commands that count even if they change nothing, with the type that they need.
+const ADDITIONS: [(&str, &str); 4] =
+    [("SADD", "set"), ("ZADD", "zset"), ("SETBIT", "string"), ("BF.INSERT", "MBbloom")];
+const REMOVALS: [(&str, &str); 4] = [("DEL", ""), ("HDEL", "hash"), ("SREM", "set"), ("ZREM", "zset")];
 
 /// A key that the bad proxy has changed.
 struct Damaged {
@@ -107,6 +113,11 @@ fn run(seed: u64) {
         (racer.join().unwrap(), ended)
     });
 
+    let is_replay = |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("pontoon-replay");
+    // A run that was killed while it created its directory may leave an empty one.
+    for left in fs::read_dir(scene.cluster.path("")).unwrap().flatten().filter(is_replay) {
+        assert_eq!(fs::read_dir(left.path()).unwrap().count(), 0, "a killed run's data remains");
+    }
     let listed = conflicts(&ended);
     ended.expect(if listed.is_empty() { 0 } else { 2 }, &["failed: 0"]);
     let groups_of = |is_chosen: &dyn Fn(&Key, &Damaged) -> bool| -> BTreeSet<usize> {
@@ -188,8 +199,8 @@ fn grow(rng: &mut Rng, key: Key) -> Vec<(String, Vec<Key>)> {
             format!("HPEXPIREAT {name} 9999999999999 FIELDS 1 f0"),
         ],
         2 => vec![format!("RPUSH {name}{}", items(""))],
-        3 => vec![format!("SADD {name}{}", items(""))],
-        4 => vec![format!("ZADD {name}{}", items("#.5 "))],
+        3 => vec![format!("SADD {name} present{}", items(""))],
+        4 => vec![format!("ZADD {name} 0 present{}", items("#.5 "))],
         5 => vec![format!("XGROUP CREATE {name} g 0 MKSTREAM"), format!("XADD {name} *{}", items("f# "))],
         6 => vec![format!("JSON.SET {name} $ {{\"a\":[1.5,null,\"{text}\"]}}")],
         7 => vec![format!("BF.INSERT {name} CAPACITY {} ITEMS {salt}", count * 300)],
@@ -215,7 +226,7 @@ impl Request {
             let [key, other] = [(database, pair[0]), (database, pair[1])];
             let name = format!("k{}", key.1);
             let on_key = |command: String| vec![(command, vec![key])];
-            commands.extend(match (rng.below(12), key.1 % 9) {
+            commands.extend(match (rng.below(16), key.1 % 9) {
                 (0, _) => on_key(format!("SET {name} {}", rng.next())),
                 (1 | 2, _) => on_key(format!("DEL {name}")),
                 (3, _) => on_key(format!("PEXPIREAT {name} {}", 9_000_000_000_000 + rng.below(1000))),
@@ -227,6 +238,11 @@ impl Request {
                         .map(on_key)
                         .concat()
                 }
+                (8..12, 1) => on_key(format!("HDEL {name} missing")),
+                (8..11, 3) => on_key(format!("SADD {name} present")),
+                (8..11, 4) => on_key(format!("ZADD {name} 0 present")),
+                (11..14, 3) => on_key(format!("SREM {name} missing")),
+                (11..14, 4) => on_key(format!("ZREM {name} missing")),
                 _ => grow(rng, key),
             });
         }
@@ -274,9 +290,14 @@ impl Model {
             let is_changed = self.revision(key) != revision;
             if !is_bad {
                 if let Some(damaged) = self.damaged.get_mut(&key) {
-                    let is_revoked =
-                        has(key, &|line, _| line.starts_with("DEL")) && !damaged.before.is_empty();
-                    damaged.is_contested |= is_changed || is_flush || is_revoked;
+                    let has_any = |commands: &[(&str, &str)]| {
+                        commands.iter().any(|(name, kind)| {
+                            has(key, &|line, _| line.starts_with(name))
+                                && (value.is_empty() || value.starts_with(kind))
+                        })
+                    };
+                    let is_revoked = has_any(&REMOVALS) && !damaged.before.is_empty();
+                    damaged.is_contested |= is_changed || is_flush || is_revoked || has_any(&ADDITIONS);
                 }
             } else if is_changed {
                 self.groups += usize::from(is_flush);
