@@ -2,7 +2,9 @@
 //!
 //! Each object is read only once. If the restore fails, the unfinished data directory is emptied.
 
-use std::{env, path::Path};
+mod temporary;
+
+use std::path::Path;
 
 use pontoon_archive_rules::{Chain, ChainError, Kind, Moment, Object, Plan, Target, Timeline, time};
 use pontoon_cli_support::terminal::{
@@ -12,8 +14,8 @@ use pontoon_cli_support::terminal::{
 use pontoon_kv::{EARLIER_BUILD_ADVICE, Entry, Index, Machine, Origin, Revisions, Store, StoreError};
 use pontoon_resp::cluster::ShardId;
 use pontoon_storage::new_cluster::{self, Restoring};
-use tempfile::TempDir;
 
+pub(crate) use self::temporary::{TemporaryDirectory, temporary_directory};
 use crate::archive::{Archive, Listing, ReadError, warn};
 
 /// How to handle a corrupt segment whose entries are also available in other segments.
@@ -209,11 +211,4 @@ fn revisions_of(version: &str) -> Revisions {
 
 pub(crate) fn not_applied(error: StoreError) -> Failure {
     Failure::new(format_args!("cannot replay the log: {error}"))
-}
-
-/// Creates a directory under `TMPDIR` for a throwaway restore.
-pub(crate) fn temporary_directory() -> Result<TempDir, Failure> {
-    tempfile::Builder::new().prefix("pontoon-replay").tempdir().map_err(|error| {
-        Failure::new(format_args!("cannot write to {}: {error}; set TMPDIR", env::temp_dir().display()))
-    })
 }

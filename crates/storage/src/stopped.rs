@@ -5,9 +5,9 @@
 //! files and copies of the rest. It goes on the data's own volume if the system's has no room.
 
 use std::{
-    fs::{self, File, TryLockError},
+    fs::{self, File, Permissions, TryLockError},
     io,
-    os::unix::fs::symlink,
+    os::unix::fs::{PermissionsExt, symlink},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -272,7 +272,8 @@ impl StoppedServer {
 fn scratch(data: &Path) -> io::Result<TempDir> {
     // A crash may have left it behind. If it can't be removed, it can't be created either.
     let _ = fs::remove_dir_all(data.join(SCRATCH));
-    let in_system = || tempfile::Builder::new().prefix("pontoon-").tempdir();
+    let in_system =
+        || tempfile::Builder::new().prefix("pontoon-").permissions(Permissions::from_mode(0o700)).tempdir();
     let in_data = || tempfile::Builder::new().prefix(SCRATCH).rand_bytes(0).tempdir_in(data);
     let room = |directory: &Path| disk::free_bytes(directory).unwrap_or(0).min(SCRATCH_BYTES);
     match room(&std::env::temp_dir()) >= room(data) {

@@ -12,13 +12,12 @@ use pontoon_cli_support::terminal::{
 };
 use pontoon_kv::{Entry, Index, Machine, Proposal, SessionId};
 use pontoon_storage::{StateStore, new_cluster::Restoring};
-use tempfile::TempDir;
 
 use super::tracker::{Applied, Tracker};
 use crate::{
     archive::{Archive, warn},
     history::writer::proposals,
-    restore::{OnCorruption, load_base, not_applied, replay, temporary_directory},
+    restore::{OnCorruption, TemporaryDirectory, load_base, not_applied, replay, temporary_directory},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,7 +34,7 @@ pub(super) struct Follower {
     pub(super) selected_until_ms: Option<u64>,
     /// Whether the archive has failed to reach a barrier in time.
     pub(super) is_stalled: bool,
-    _directory: TempDir,
+    _directory: TemporaryDirectory,
 }
 
 /// Plans the replay of a shard from before `since_ms` to the end of its archive. A shard that was

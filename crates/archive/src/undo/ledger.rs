@@ -15,10 +15,9 @@ use pontoon_kv::{Database, Encoding, GroupId, Index, Reader, Reply, Store};
 use pontoon_migrate::copy::Words;
 use pontoon_storage::{StateOptions, StateStore};
 use sha2::{Digest, Sha256};
-use tempfile::TempDir;
 
 use super::record::Record;
-use crate::restore::temporary_directory;
+use crate::restore::{TemporaryDirectory, temporary_directory};
 
 const MEMORY_BYTES: u64 = 32 << 20;
 /// Changes are written to the store in batches of about this size.
@@ -41,7 +40,7 @@ pub(super) struct Ledger {
     last_id: u64,
     /// Number of records.
     pub(super) len: u64,
-    _directory: TempDir,
+    _directory: TemporaryDirectory,
 }
 
 /// The remaining part of a range of the store.
