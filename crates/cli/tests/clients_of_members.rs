@@ -130,3 +130,29 @@ fn client_kill_waits_for_a_slow_member() {
     cluster.resume(2);
     assert_eq!(operator.receive(), Some(Reply::Integer(1)));
 }
+
+#[test]
+fn client_kill_names_the_servers_that_may_still_have_matching_clients() {
+    let mut cluster = Cluster::start(3, &[]);
+    let leader = cluster.await_leader();
+    let other = leader % 3 + 1;
+    let mut operator = cluster.connect(leader);
+    operator.ask("ACL SETUSER shop on nopass +@all ~*");
+    wait_until("all servers answer", || operator.ask("CLIENT KILL USER shop") == Reply::Integer(0));
+    let mut shop = cluster.connect(leader);
+    assert_eq!(shop.ask("AUTH shop any"), Reply::Ok);
+    cluster.pause(other);
+    let error = operator.error_of("CLIENT KILL USER shop");
+    assert!(
+        error.starts_with(&format!("INCOMPLETE executed, but not confirmed by server {other}: 1 ")),
+        "{error}"
+    );
+    assert_eq!(shop.receive(), None);
+
+    cluster.resume(other);
+    cluster.kill(other);
+    assert!(operator.error_of("CLIENT KILL TYPE pubsub").starts_with("INCOMPLETE"));
+    let mut victim = cluster.connect(leader);
+    let Reply::Integer(id) = victim.ask("CLIENT ID") else { panic!("no id") };
+    assert_eq!(operator.ask(&format!("CLIENT KILL ID {id}")), Reply::Integer(1));
+}

@@ -297,6 +297,7 @@ fn client_kill_and_shutdown_act_once() {
     let proxy = Proxy::start(&cluster, &[]);
     let [mut victim, mut admin] = [(); 2].map(|()| proxy.connect());
     victim.ask("SUBSCRIBE news");
+    wait_until("all servers answer", || admin.ask("CLIENT KILL TYPE replica") == Reply::Integer(0));
     let kill = || matches!(admin.ask("CLIENT KILL TYPE pubsub"), Reply::Integer(1..));
     wait_until("a server has the subscriber", kill);
     assert_eq!(victim.receive(), None);

@@ -41,6 +41,11 @@ fn a_standby_stays_out_of_the_way_until_it_is_promoted() {
         let is_listed = format!("{reply:?}").contains(&format!("{}\"", cluster.port(2)));
         assert!(matches!(reply, Reply::Array(_)) && !is_listed, "{reply:?}");
     }
+    let mut remote = cluster.connect(2);
+    let Reply::Integer(id) = remote.ask("CLIENT ID") else { panic!("no id") };
+    let kill = format!("CLIENT KILL ID {id}");
+    cluster.wait_until("its client is killed", || cluster.connect(1).ask(&kill) == Reply::Integer(1));
+    assert_eq!(remote.receive(), None);
     cluster.run(&["transfer-leader", "2"]).expect(1, &["isn't a voter"]);
     cluster.run(&["remove-server", "1", "--yes"]).expect(1, &["the last member that can vote"]);
 

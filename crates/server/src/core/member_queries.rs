@@ -33,8 +33,15 @@ const ANSWER: Reply = Reply::Integer(1);
 pub(crate) struct MemberQueries {
     core: CoreHandle,
     node: NodeId,
-    unanswered: Mutex<HashMap<u64, UnboundedSender<Reply>>>,
+    unanswered: Mutex<HashMap<u64, UnboundedSender<(NodeId, Reply)>>>,
     next: AtomicU64,
+}
+
+/// A member's reply, and the time that it took.
+struct Response {
+    from: NodeId,
+    reply: Reply,
+    delay: Duration,
 }
 
 /// An unanswered question. Dropping this value removes the question from [`MemberQueries`].
@@ -63,12 +70,26 @@ impl MemberQueries {
     /// Makes all other members except for standbys execute a command, and returns the replies that
     /// arrive in time.
     pub(crate) async fn ask(&self, words: Vec<Bytes>) -> Vec<Reply> {
-        self.ask_within(ANSWER_TIMEOUT, words).await
+        let responses = self.gather(&self.others(), ANSWER_TIMEOUT, words).await;
+        responses.into_iter().map(|response| response.reply).collect()
     }
 
-    /// Like [`MemberQueries::ask`], with another timeout.
-    pub(crate) async fn ask_within(&self, limit: Duration, words: Vec<Bytes>) -> Vec<Reply> {
-        self.gather(&self.others(), limit, words).await.into_iter().map(|(reply, _)| reply).collect()
+    /// All other members, including standbys and those that aren't connected.
+    pub(crate) fn all_others(&self) -> Vec<NodeId> {
+        self.core.members().iter().map(|(node, _)| node).filter(|node| *node != self.node).collect()
+    }
+
+    /// Makes every connected member execute a command. Returns the replies that arrive within
+    /// `limit`, and the members whose replies are missing.
+    pub(crate) async fn ask_all_within(
+        &self,
+        limit: Duration,
+        words: Vec<Bytes>,
+    ) -> (Vec<Reply>, Vec<NodeId>) {
+        let mut missing = self.all_others();
+        let responses = self.gather(&self.core.status().connected, limit, words).await;
+        missing.retain(|node| responses.iter().all(|response| response.from != *node));
+        (responses.into_iter().map(|response| response.reply).collect(), missing)
     }
 
     /// Like [`MemberQueries::ask`], but includes standbys, and returns the time that each reply
@@ -79,10 +100,11 @@ impl MemberQueries {
 
     /// Like [`MemberQueries::ask_timed`], but asks only these members.
     pub(crate) async fn ask_some(&self, others: &[NodeId], words: Vec<Bytes>) -> Vec<(Reply, Duration)> {
-        self.gather(others, ANSWER_TIMEOUT, words).await
+        let responses = self.gather(others, ANSWER_TIMEOUT, words).await;
+        responses.into_iter().map(|response| (response.reply, response.delay)).collect()
     }
 
-    async fn gather(&self, others: &[NodeId], limit: Duration, words: Vec<Bytes>) -> Vec<(Reply, Duration)> {
+    async fn gather(&self, others: &[NodeId], limit: Duration, words: Vec<Bytes>) -> Vec<Response> {
         let asked = Instant::now();
         if others.is_empty() {
             return Vec::new();
@@ -96,7 +118,11 @@ impl MemberQueries {
         let mut replies = Vec::new();
         let all_answers = async {
             while replies.len() < others.len() {
-                replies.extend(answers.recv().await.map(|reply| (reply, asked.elapsed())));
+                replies.extend(answers.recv().await.map(|(from, reply)| Response {
+                    from,
+                    reply,
+                    delay: asked.elapsed(),
+                }));
             }
         };
         // After a timeout, earlier answers still count.
@@ -146,7 +172,7 @@ impl MemberQueries {
             }
             [ANSWER, Reply::Integer(number), reply] => {
                 if let Some(waiting) = self.unanswered.lock().get(&number.cast_unsigned()) {
-                    let _ = waiting.send(reply.clone());
+                    let _ = waiting.send((message.from, reply.clone()));
                 }
             }
             _ => {}

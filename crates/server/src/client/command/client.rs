@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, task::Context, time::Duration};
 
 use bytes::Bytes;
 use pontoon_connection::{Progress, Task};
-use pontoon_kv::{Command, registry::*};
+use pontoon_kv::{Command, NodeId, registry::*};
 use pontoon_replica::Request;
 use pontoon_resp::{Protocol, Reply};
 use tokio::time::Instant;
@@ -68,7 +68,7 @@ pub(super) const SUBCOMMANDS: &[ServerCommand] = &[
         .summary("Controls invalidation messages for client-side caching"),
     command("client|trackinginfo", 2, OWN, Handler::Reply(tracking::info))
         .summary("Returns the options of CLIENT TRACKING"),
-    command("client|unblock", -3, ALL, Handler::AllPatiently(unblock, any))
+    command("client|unblock", -3, ALL, Handler::AllPatiently(unblock, |_, replies, _| any(replies)))
         .takes("<id> [TIMEOUT|ERROR]")
         .summary("Unblocks a client that is waiting in a blocking command"),
     command("client|unpause", 2, ALL, Handler::Reply(unpause))
@@ -212,7 +212,23 @@ fn kill_all(
 
 /// Adds up the numbers of closed connections. `CLIENT KILL ip:port` succeeds if any server had that
 /// client.
-fn add_killed(replies: Vec<Reply>) -> Reply {
+///
+/// A count would hide that a missing server may still have matching clients. It's unambiguous only
+/// for a single client, and an error would break those who close their own while a server is down.
+fn add_killed(words: &[Bytes], replies: Vec<Reply>, missing: &[NodeId]) -> Reply {
+    let is_selective = |option: &Bytes| matches!(&*text(option), "id" | "addr");
+    let names_client = words.len() == 3 || words[2..].iter().step_by(2).any(is_selective);
+    if !names_client && !missing.is_empty() {
+        let ids: Vec<_> = missing.iter().map(|node| node.0).collect();
+        let error = format!(
+            "INCOMPLETE executed, but not confirmed by {}: {} connections were closed. A stopped server has \
+             no clients; otherwise, retry outside a transaction once `pontoon status` shows it as \
+             available, or revoke the user's permissions",
+            pontoon_admin::name_all("server", &ids),
+            sum(&replies)
+        );
+        return Reply::Error(error.into());
+    }
     match replies.iter().find(|reply| **reply == Reply::Ok) {
         Some(ok) => ok.clone(),
         None if matches!(replies[0], Reply::Error(_)) => replies.into_iter().next().expect("there is one"),
@@ -221,8 +237,11 @@ fn add_killed(replies: Vec<Reply>) -> Reply {
 }
 
 fn add(replies: Vec<Reply>) -> Reply {
-    let numbers = replies.iter().map(|reply| if let Reply::Integer(number) = reply { *number } else { 0 });
-    Reply::Integer(numbers.sum())
+    Reply::Integer(sum(&replies))
+}
+
+fn sum(replies: &[Reply]) -> i64 {
+    replies.iter().map(|reply| if let Reply::Integer(number) = reply { *number } else { 0 }).sum()
 }
 
 pub(super) fn yes(word: &[u8]) -> Result<bool, Reject> {

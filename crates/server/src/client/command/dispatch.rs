@@ -146,21 +146,21 @@ fn start(
     }
     match command.handler {
         Handler::Action(answer) | Handler::Slow(_, answer) => answer(words, state, service),
-        Handler::All(execute, combine) | Handler::AllPatiently(execute, combine)
-            if service.members.are_needed() =>
-        {
+        Handler::All(execute, combine) if service.members.are_needed() => {
+            let own = execute(words, Some(state), service)?;
+            let members = service.members.clone();
+            let words = copies(words);
+            Ok(later(async move { combine([own].into_iter().chain(members.ask(words).await).collect()) }))
+        }
+        Handler::AllPatiently(execute, combine) if !service.members.all_others().is_empty() => {
             let own = execute(words, Some(state), service)?;
             let members = service.members.clone();
             let words = copies(words);
             // A proxy must get the reply before its own timeout.
-            let patience = matches!(command.handler, Handler::AllPatiently(..))
-                .then(|| service.settings.request_timeout / 2);
+            let patience = service.settings.request_timeout / 2;
             Ok(later(async move {
-                let others = match patience {
-                    Some(limit) => members.ask_within(limit, words).await,
-                    None => members.ask(words).await,
-                };
-                combine([own].into_iter().chain(others).collect())
+                let (others, missing) = members.ask_all_within(patience, words.clone()).await;
+                combine(&words, [own].into_iter().chain(others).collect(), &missing)
             }))
         }
         _ => answer(command, words, state, service).map(Action::Reply),
@@ -209,8 +209,9 @@ pub(super) fn answer(
         Handler::Reply(answer) | Handler::Slow(answer, _) => answer(words, state, service),
         Handler::Action(_) => Err(Reject::NotInTransaction),
         // In a transaction, the reply can't wait for other servers.
-        Handler::All(execute, combine) | Handler::AllPatiently(execute, combine) => {
-            Ok(combine(vec![execute(words, Some(state), service)?]))
+        Handler::All(execute, combine) => Ok(combine(vec![execute(words, Some(state), service)?])),
+        Handler::AllPatiently(execute, combine) => {
+            Ok(combine(words, vec![execute(words, Some(state), service)?], &service.members.all_others()))
         }
         // Only COMMAND may come without a subcommand.
         Handler::Subcommands(_) => Ok(command_info::all(service.level())),

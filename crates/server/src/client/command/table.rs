@@ -25,6 +25,9 @@ pub(super) type ExecuteForMember =
 /// Combines the replies of several servers. The reply of the client's own server comes first.
 pub(super) type Combine = fn(Vec<Reply>) -> Reply;
 
+/// Like [`Combine`], but also gets the request's words, and the members that haven't answered.
+pub(super) type CombineChanges = fn(&[Bytes], Vec<Reply>, &[pontoon_kv::NodeId]) -> Reply;
+
 /// The implementation of a command. Its functions get all words of the request, after a check that
 /// their number matches the spec's arity.
 #[derive(Clone, Copy)]
@@ -34,8 +37,9 @@ pub(super) enum Handler {
     /// All servers execute the first function, and the second one combines their replies. The first
     /// function gets the state only on the client's own server.
     All(ExecuteForMember, Combine),
-    /// Like `All`, for a command that changes something, and so waits longer for a slow server.
-    AllPatiently(ExecuteForMember, Combine),
+    /// Like `All`, for a command that changes something. It includes standbys, and waits longer for
+    /// a slow server.
+    AllPatiently(ExecuteForMember, CombineChanges),
     /// The request's second word names one of these subcommands.
     Subcommands(&'static [ServerCommand]),
     /// A command that the second function may finish later. In a transaction, the first function
