@@ -54,6 +54,8 @@ pub(crate) struct ClusterClock {
     bounds: Option<Bounds>,
     /// The last correction in this leader's log, unless it was applied before the election.
     logged: Option<(Index, ClockState)>,
+    /// No applied entry after this one has changed the [`ClockState`].
+    steady_since: Index,
     jump: Jump,
 }
 
@@ -75,8 +77,8 @@ struct Bounds {
 }
 
 impl ClusterClock {
-    pub(crate) fn new(now_ms: u64) -> ClusterClock {
-        ClusterClock { now_ms, ..ClusterClock::default() }
+    pub(crate) fn new(now_ms: u64, applied: Index) -> ClusterClock {
+        ClusterClock { now_ms, steady_since: applied, ..ClusterClock::default() }
     }
 
     pub(crate) fn now(&self) -> ClusterTime {
@@ -138,8 +140,9 @@ impl ClusterClock {
         self.now_ms = clock_ms;
     }
 
-    /// Takes note of a correction that this member has applied.
-    pub(crate) fn on_corrected(&mut self, before: ClockState, after: ClockState) {
+    /// Takes note of a correction that this member has applied, at or before entry `committed`.
+    pub(crate) fn on_corrected(&mut self, before: ClockState, after: ClockState, committed: Index) {
+        self.steady_since = committed;
         self.jump.on_corrected(before.unix_ms(self.now()), after.unix_ms(self.now()), self.uptime_ms());
     }
 
@@ -235,6 +238,11 @@ impl ClusterClock {
         self.logged.filter(|(index, _)| *index > applied).map(|(_, state)| state)
     }
 
+    /// Whether this leader knows that its log has no correction after this entry.
+    pub(crate) fn is_steady_since(&self, index: Index) -> bool {
+        self.steady_since <= index && self.logged.is_none_or(|(corrected, _)| corrected <= index)
+    }
+
     /// Returns how far the cluster's Unix time is ahead of a majority's clocks. Only valid on a
     /// leader.
     pub(crate) fn ahead_ms(&self, state: ClockState) -> u64 {
@@ -262,7 +270,8 @@ mod tests {
     impl Leader {
         /// Elects a leader whose log ends with this stamp and this state.
         fn new(stamp_ms: u64, state: ClockState, errors: Errors) -> Leader {
-            let mut leader = Leader { clock: ClusterClock::new(stamp_ms), state, real_ms: START_MS };
+            let mut leader =
+                Leader { clock: ClusterClock::new(stamp_ms, Index(0)), state, real_ms: START_MS };
             leader.report(errors);
             leader.clock.begin_term(VOTERS[0], &VOTERS, state);
             leader.correct();
@@ -348,7 +357,7 @@ mod tests {
 
     #[test]
     fn a_report_for_an_earlier_process_does_not_count() {
-        let mut clock = ClusterClock::new(0);
+        let mut clock = ClusterClock::new(0, Index(0));
         clock.on_clocks(START_MS, 10);
         for own_term in [None, Some(Term(TERM.0 + 1))] {
             clock.on_message(&report(VOTERS[1], START_MS - 900, 10), own_term);
@@ -358,7 +367,7 @@ mod tests {
 
     #[test]
     fn a_report_echoes_the_origin_of_the_latest_request() {
-        let mut clock = ClusterClock::new(0);
+        let mut clock = ClusterClock::new(0, Index(0));
         for (from, term, origin_ms) in [(2, 5, 70), (2, 5, 60), (2, 4, 9_000), (3, 6, 8_000)] {
             let heartbeat = Message::new(MessageKind::Heartbeat, NodeId(from), VOTERS[0]);
             clock.on_message(&Message { term: Term(term), origin_ms, ..heartbeat }, None);
@@ -380,7 +389,7 @@ mod tests {
 
     #[test]
     fn a_clock_that_is_slightly_ahead_counts_a_whole_suspend() {
-        let mut clock = ClusterClock::new(START_MS + 1);
+        let mut clock = ClusterClock::new(START_MS + 1, Index(0));
         clock.on_clocks(START_MS, 0);
         let elapsed_ms = clock.on_clocks(START_MS + 3_600_000, 3_600_000);
         clock.advance(VOTERS[0], &VOTERS[..1], ClockState::default(), elapsed_ms);

@@ -126,7 +126,7 @@ impl Replica {
             raft,
             now: 0,
             active_at: 0,
-            clock: ClusterClock::new(clock),
+            clock: ClusterClock::new(clock, applied),
             applied,
             requested_at: None,
             apply_batch: ApplyBatch::default(),

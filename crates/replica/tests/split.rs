@@ -1,8 +1,8 @@
 //! A split of a shard with one voter, n1, and one new server, n2.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, ClusterMode, ClusterTime, ConfState, DirectoryId, Entry, GroupId, Index,
-    Levels, Limits, Machine, MemStore, MemberPurpose, NodeId, Refusal, Reply, SplitStep, Term,
+    Addresses, Applied, Change, ClockState, ClusterMode, ClusterTime, ConfState, DirectoryId, Entry, GroupId,
+    Index, Levels, Limits, Machine, MemStore, MemberPurpose, NodeId, Refusal, Reply, SplitStep, Term,
 };
 use pontoon_replica::{
     Answer, Config, HardState, Input, Message, MessageKind, NotExecuted, Output, Persist, Recipient, Replica,
@@ -222,6 +222,18 @@ fn a_held_write_waits_outside_of_the_log() {
     pair.request(NEW, "INCR a");
     pair.pass(1);
     assert_eq!(pair.0[NEW].answers, [Answer::Reply(Reply::Integer(2))]);
+}
+
+#[test]
+fn a_child_inherits_a_correction_of_the_clock_that_follows_the_cut() {
+    let mut pair = Pair::cut();
+    let clock = ClockState { offset_ms: -3_600_000, ..ClockState::default() };
+    pair.0[PARENT].replica.step(Input::Propose(Change::SetClock(clock)));
+    pair.pass(1);
+    pair.0[PARENT].misses_gossip = false;
+    pair.pass(250);
+    assert_eq!(pair.0[NEW].slots(), "8192-16383");
+    assert_eq!([PARENT, NEW].map(|at| pair.0[at].machine.members().clock.offset_ms), [clock.offset_ms; 2]);
 }
 
 #[test]

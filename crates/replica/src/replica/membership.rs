@@ -184,7 +184,11 @@ impl Replica {
         let before = std::mem::replace(&mut self.members, members);
         // The first report after a start changes nothing.
         if !before.is_empty() && before.clock != self.members.clock {
-            self.clock.on_corrected(before.clock, self.members.clock);
+            self.clock.on_corrected(
+                before.clock,
+                self.members.clock,
+                Index(self.raft.raft.raft_log.committed),
+            );
         }
         // The servers of a split's child leave without the usual pause between two steps.
         let has_left = |(_, member): (_, &Member)| member.leaving && member.purpose.is_split();

@@ -18,6 +18,11 @@ impl Replica {
         let Some(split) = self.members.split.as_ref().filter(|_| self.leads()) else { return };
         let term = Term(self.raft.raft.term);
         let Some(step) = self.sharding.coordinator().next_step(term, &self.config, self.now) else { return };
+        let step = match step {
+            // The child would combine the time of `Commit` with the clock's offset at `Cut`.
+            SplitStep::Commit(cut) if !self.clock.is_steady_since(cut) => SplitStep::Retry(cut),
+            step => step,
+        };
         // A new server that needs a snapshot would skip the `Cut`.
         let is_in_log = |node: &NodeId| self.followers_in_log().iter().any(|follower| follower.node == *node);
         if matches!(step, SplitStep::Cut(_)) && !split.servers.iter().all(is_in_log) {
