@@ -336,8 +336,11 @@ def scans_all_keys():
     assert [route.request.url.split("/")[-1] for route in held] == ["summary"], "the search waits for its turn"
     page.route("**/api/*", lambda route: route.continue_())
     held[0].abort()
-    see("This server is not responding")
 
+    # The first three failures stop the scan, and it rides out the fourth.
+    page.route("**/api/summary", lambda route: route.abort(), times=4)
+    press("button", "Scan all keys")
+    see("This server is not responding")
     press("button", "Scan all keys")
     see("Scanned all keys")
     shown = prefixes()

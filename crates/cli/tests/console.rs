@@ -102,11 +102,15 @@ impl Browser {
         gets.into_iter().chain(scans).chain([self.post("/api/key", json!({ "key": key }))]).collect()
     }
 
-    /// Follows the cursor of `/api/summary`, and returns the replies.
-    fn summaries(&self, mut query: Json) -> Vec<Json> {
+    fn summaries(&self, query: Json) -> Vec<Json> {
+        self.scan("/api/summary", query)
+    }
+
+    /// Follows the cursor of a scan, and returns the replies.
+    fn scan(&self, path: &str, mut query: Json) -> Vec<Json> {
         let mut replies = Vec::new();
         while replies.is_empty() || !query["cursor"].is_null() {
-            let reply = self.post("/api/summary", query.clone()).json();
+            let reply = self.post(path, query.clone()).json();
             query["cursor"] = reply["next"].clone();
             replies.push(reply);
             assert!(replies.len() < 100, "the scan doesn't end");
@@ -380,11 +384,9 @@ fn a_summary_counts_each_key_once_and_ranks_the_queues() {
 
     let streams = json!({ "type": "stream" });
     assert_eq!(totals(&browser.summaries(streams.clone()), "keys"), json!({ "log/": 1 }));
-    let listed = browser.post("/api/keys", streams).json();
-    assert_eq!(
-        listed["keys"].as_array().unwrap().iter().map(|row| &row["key"]).collect::<Vec<_>>(),
-        ["log/events"]
-    );
+    let listed = browser.scan("/api/keys", streams);
+    let rows = listed.iter().flat_map(|page| page["keys"].as_array().unwrap());
+    assert_eq!(rows.map(|row| &row["key"]).collect::<Vec<_>>(), ["log/events"]);
     assert_eq!(totals(&browser.summaries(json!({ "database": 1 })), "keys"), json!({}));
     let backward = r#"{ "whole": [0, 1], "remaining": [[1, 0]] }"#;
     for query in [json!({ "type": "tree" }), json!({ "cursor": "0" }), json!({ "cursor": backward })] {
@@ -400,11 +402,18 @@ fn a_sample_is_bounded_and_a_hash_tag_does_not_skew_it() {
     let script = "for n = 1, 6000 do redis.call('MSET', 'job:{06S}:' .. n, 'v', 'user:' .. n, 'v') end \
         redis.call('SET', 'late:{a}:1', 'v')";
     assert_eq!(client.call(&["EVAL", script, "0"]), Reply::Nil);
-    let sample = [browser.post("/api/summary", json!({})).json()];
+    let mut sample = browser.summaries(json!({}));
+    assert!(sample.iter().all(|summary| summary["scanned"].as_u64().unwrap() <= 4_000));
+    // A busy server needs more than one reply for that many keys.
+    let mut scanned = 0;
+    sample.retain(|summary| {
+        scanned += summary["scanned"].as_u64().unwrap();
+        scanned <= 4_000
+    });
     let [users, jobs] =
         ["user:", "job: {06S}:"].map(|prefix| totals(&sample, "keys")[prefix].as_f64().unwrap());
     assert!(users + jobs <= 4000.0, "{users} + {jobs}");
-    let estimate = users / sample[0]["covered"].as_f64().unwrap();
+    let estimate = users / sample.last().unwrap()["covered"].as_f64().unwrap();
     assert!((5400.0..6600.0).contains(&estimate), "{estimate}");
     assert_eq!(browser.summaries(json!({ "key": "late:{a}" })).len(), 1, "only the tag's slot is scanned");
 }

@@ -95,7 +95,7 @@ impl<'a> Browser<'a> {
             let count = ((PAGE_LEN - keys.len()) * (scanned + 1) / (keys.len() + 1)).min(SCAN_COUNT_MAX);
             keys.extend(scan.advance(count).await?);
             scanned += count;
-            if scan.is_complete() || keys.len() >= PAGE_LEN {
+            if scan.should_reply() || keys.len() >= PAGE_LEN {
                 break;
             }
         }

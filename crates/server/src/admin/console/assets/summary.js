@@ -3,11 +3,11 @@
 import { Summary } from "./prefixes.js";
 import { apiInTurn, bar, bytes, clock, count, empty, h, load, notice, percent, plural, redraw, section, table, withSpaces } from "./view.js";
 
-/** The number of keys that one request looks at. */
-const REQUEST_KEYS = 4_000;
 /** The overview scans a database of up to this many keys completely. In a larger one, it pauses after a sample. */
 const SMALL_KEYS_MAX = 250_000;
-const SAMPLE_REQUESTS = 5;
+const SAMPLE_KEYS = 20_000;
+/** A scan takes hundreds of requests, so it stops only after this many in a row have had no answer. */
+const UNANSWERED_MAX = 3;
 /** The overview points out the keys and bytes that its estimates leave out if they exceed this share, which chance can't explain. */
 const UNEXPLAINED_SHARE_MIN = 0.05;
 const MARKS = { exact: "", estimate: "≈ ", minimum: "≥ " };
@@ -25,17 +25,17 @@ export const forgetSamples = () => scans.forEach((scan, id) => scan.isFull || sc
  */
 export function keysOverview({ database, type }, { address, keyCells, shard }) {
   const id = address();
-  if (!scans.has(id)) scans.set(id, { database, type, summary: new Summary(), next: null, requests: 0, opened: new Map() });
+  if (!scans.has(id)) scans.set(id, { database, type, summary: new Summary(), next: null, scanned: 0, unanswered: 0, opened: new Map() });
   const scan = scans.get(id);
   const { root, isComplete } = scan.summary;
-  const isRunning = !isComplete && !scan.error && (scan.isWanted ?? (scan.requests < SAMPLE_REQUESTS || isSmall(scan)));
+  const isRunning = !isComplete && !scan.error && (scan.isWanted ?? (scan.scanned < SAMPLE_KEYS || isSmall(scan)));
   if (isRunning) scanMore(scan);
   function startOver() {
     scans.delete(id);
     redraw();
   }
   function stopOrContinue() {
-    Object.assign(scan, isRunning ? { isWanted: false } : { isWanted: true, isFull: true, error: null });
+    Object.assign(scan, isRunning ? { isWanted: false } : { isWanted: true, isFull: true, error: null, unanswered: 0 });
     redraw();
   }
   const { share, extent } = progress(scan.summary);
@@ -52,7 +52,7 @@ export function keysOverview({ database, type }, { address, keyCells, shard }) {
 }
 
 /** If the number of keys isn't known, the progress so far gives an estimate. */
-const isSmall = ({ requests, summary: { totalKeys, covered } }) => (totalKeys ?? (requests * REQUEST_KEYS) / covered) <= SMALL_KEYS_MAX;
+const isSmall = ({ scanned, summary: { totalKeys, covered } }) => (totalKeys ?? scanned / covered) <= SMALL_KEYS_MAX;
 
 /** Counts keys if their total is known, because one slot can hold most of them. */
 function progress({ root, isComplete, covered, totalKeys }) {
@@ -62,11 +62,12 @@ function progress({ root, isComplete, covered, totalKeys }) {
 }
 
 const scanMore = scan => load(scan, async () => {
-  const reply = await apiInTurn("summary", { database: scan.database, type: scan.type || null, cursor: scan.next });
+  const reply = await apiInTurn("summary", { database: scan.database, type: scan.type || null, cursor: scan.next }).catch(error => {
+    if (error.status !== 0 || ++scan.unanswered >= UNANSWERED_MAX) throw error;
+  });
+  if (!reply) return;
   scan.summary.add(reply);
-  scan.next = reply.next;
-  scan.requests++;
-  scan.repliedAt = Date.now();
+  Object.assign(scan, { next: reply.next, scanned: scan.scanned + reply.scanned, unanswered: 0, repliedAt: Date.now() });
 });
 
 function prefixTree({ summary, opened }, address) {

@@ -4,19 +4,23 @@
 //! without a hash tag are spread evenly over the positions, so any part of the positions is a fair
 //! sample of them.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{collections::VecDeque, ops::Range, time::Duration};
 
 use bytes::Bytes;
 use hyper::StatusCode;
 use pontoon_kv::{Slot, glob::matches};
 use pontoon_resp::{Reply, cluster::SlotRange};
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::{Browser, Refusal, invalid_cursor, other_shard, split_scan};
 use crate::client::permissions;
 
 /// Number of positions in a slot.
 const SLOT_POSITIONS: u64 = Slot::LAST.first_cursor() / Slot::LAST.number() as u64;
+/// A request begins no further step after this time, so that a busy server answers before the
+/// connection times out.
+const REQUEST_TIME: Duration = Duration::from_secs(1);
 
 /// A scan in progress, which continues from one request to the next.
 pub(super) struct Scan<'a> {
@@ -24,6 +28,7 @@ pub(super) struct Scan<'a> {
     /// The patterns of the keys that the user may read.
     readable: Vec<Bytes>,
     cursor: Cursor,
+    resumed_at: Instant,
 }
 
 /// The state of a scan. The page keeps it between requests, so an abandoned scan costs nothing.
@@ -52,7 +57,8 @@ impl<'a> Scan<'a> {
             Some(text) => Cursor::parse(text, &whole)?,
             None => Cursor::new(whole, ranges),
         };
-        Ok(Scan { browser, readable: permissions::readable_patterns(browser.user), cursor })
+        let readable = permissions::readable_patterns(browser.user);
+        Ok(Scan { browser, readable, cursor, resumed_at: Instant::now() })
     }
 
     /// Looks at about `count` more keys, and returns the matching ones.
@@ -78,8 +84,13 @@ impl<'a> Scan<'a> {
         Ok(in_range.filter(|key| self.readable.iter().any(|pattern| matches(pattern, key))).collect())
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    fn is_complete(&self) -> bool {
         self.cursor.remaining.is_empty()
+    }
+
+    /// Whether the request should end with the keys that it has found so far.
+    pub(super) fn should_reply(&self) -> bool {
+        self.is_complete() || self.resumed_at.elapsed() >= REQUEST_TIME
     }
 
     /// The share of the positions that have been scanned, which is exactly 1 for a complete scan.

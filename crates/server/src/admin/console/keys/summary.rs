@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{client::permissions, diagnosis::status, net::text::escape};
 
-/// A request runs this many `SCAN`s, which take turns between as many ranges of slots. Otherwise
+/// A request runs up to this many `SCAN`s, which take turns between as many ranges of slots. Otherwise
 /// the keys of one hash tag, which are adjacent, could use up the whole sample.
 const RANGES: u64 = 8;
 /// Number of keys per `SCAN`. It's small enough that other clients' reads barely wait for a step.
@@ -62,8 +62,13 @@ struct Queue {
 pub(in crate::admin::console) async fn summarize(browser: &Browser<'_>) -> Result<Json, Refusal> {
     let mut scan = Scan::new(browser, RANGES)?;
     let mut summary = Summary::default();
+    let mut scanned = 0;
     for _ in 0..RANGES {
         summary.add(browser, &scan.advance(SCAN_COUNT).await?).await?;
+        scanned += SCAN_COUNT;
+        if scan.should_reply() {
+            break;
+        }
     }
     let prefixes = summary.prefixes.iter().map(|(segments, tally)| {
         json!({ "segments": segments.iter().map(|segment| escape(segment)).collect::<Json>(), "tally": tally })
@@ -85,6 +90,7 @@ pub(in crate::admin::console) async fn summarize(browser: &Browser<'_>) -> Resul
         "unmeasured": summary.unmeasured,
         "total_bytes": database.filter(|_| may_measure && !total_keys.is_null()).map(|database| database.bytes),
         "total_keys": total_keys,
+        "scanned": scanned,
         "covered": scan.covered(),
         "next": scan.next_cursor(),
     }))
