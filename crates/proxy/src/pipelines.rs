@@ -99,6 +99,7 @@ impl PipelineLimits {
             readers_min: 0,
             writers_min: 0,
             pause: Duration::from_millis(100),
+            writer_pause: Duration::from_millis(100),
             own_request_interval: Duration::from_secs(60),
             ..PipelineLimits::default()
         }
