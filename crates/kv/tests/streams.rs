@@ -256,16 +256,11 @@ fn a_count_is_delivered_in_full_from_level_4() {
 }
 
 #[test]
-fn a_count_that_exceeds_a_limit_fails_unless_it_stands_for_everything() {
-    let mut group = Group::new();
-    fill(&mut group, 500);
-    group.set_limits(Limits { value_bytes_max: 1 << 10, reply_bytes_max: 1 << 10, ..group.limits });
-    for read in ["XREADGROUP GROUP g c COUNT 500 STREAMS s >", "XREAD COUNT 500 STREAMS s 0"] {
-        assert_eq!(group.execute(command(read)), Reply::from(CommandError::REPLY_TOO_LARGE), "{read}");
-    }
-    let read = |_| delivered(group.serve("XREADGROUP GROUP g c COUNT 100001 STREAMS s >"));
-    let all: Vec<_> = (1..=500).map(|id| format!("{id}-0")).collect();
-    assert_eq!((0..500).map(read).take_while(|ids| !ids.is_empty()).flatten().collect::<Vec<_>>(), all);
+fn a_count_beyond_the_budget_still_drains_a_backlog() {
+    let mut group = with_few_steps();
+    fill(&mut group, 3_000);
+    let read = |_| delivered(group.serve("XREADGROUP GROUP g c COUNT 50000 STREAMS s >")).len();
+    assert_eq!([1, 2, 3].map(read), [1_310, 1_310, 380]);
 }
 
 #[test]

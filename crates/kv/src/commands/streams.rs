@@ -162,12 +162,17 @@ fn no_such_group(key: &[u8], group: &[u8]) -> String {
     format!("NOGROUP No such key '{key}' or consumer group '{group}'")
 }
 
-/// Maximum number of entries that one command delivers or claims, if it may stop early. Each
-/// delivery changes several pages, so more entries could be too much work for one command.
+/// Maximum number of entries that one command delivers or claims by default. Each delivery changes
+/// several pages, so more entries would keep other requests waiting.
 fn delivered_max(call: &Call) -> u64 {
+    affordable_deliveries(call).min(10_000)
+}
+
+/// The number of deliveries that certainly fit into a write's budget.
+fn affordable_deliveries(call: &Call) -> u64 {
     /// Upper bound for the steps of one delivery, in a group with millions of pending entries.
     const DELIVERY_STEPS: u64 = 100;
-    (call.steps_max().0 / DELIVERY_STEPS).min(10_000)
+    call.steps_max().0 / DELIVERY_STEPS
 }
 
 /// Returns a predicate that is true while the command has budget to remove leftovers itself.

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 
 use super::{
-    delivered_max, entries, entry_reply, group_of_read, id_reply, info::Positions, load, open, parse_id,
-    totals::Totals,
+    affordable_deliveries, delivered_max, entries, entry_reply, group_of_read, id_reply, info::Positions,
+    load, open, parse_id, totals::Totals,
 };
 use crate::{
     Call, CommandError, Failure, FeatureLevel, Reply,
@@ -27,11 +27,6 @@ const SET_ASIDE_MIN: usize = 64;
 /// Memory of a pending entry and its id. Prices can't use `size_of`, which depends on the compiler.
 const PENDING_BYTES: usize = 48;
 
-/// The largest number of entries that a read is taken to mean literally. Its client may stop at the
-/// first short reply, so a limit fails such a read instead of shortening it. A larger number stands
-/// for "everything", and failing that would stall a consumer forever once it has a large backlog.
-const BATCH_MAX: u64 = 100_000;
-
 /// Arguments of an `XREAD`: `[COUNT count] [MAXCOUNT count] [MAXSIZE bytes] [BLOCK ms] STREAMS
 /// key... id...`. An `XREADGROUP` also has `GROUP group consumer` and `[NOACK] [CLAIM ms]`.
 pub(super) struct ReadArguments<'a> {
@@ -42,8 +37,6 @@ pub(super) struct ReadArguments<'a> {
     pub(super) min_idle_ms: Option<u64>,
     /// Maximum number of entries of each stream.
     pub(super) count_max: u64,
-    /// Whether the read must be complete or fail: see [`BATCH_MAX`].
-    is_batch: bool,
     totals: Totals,
     pub(super) keys: &'a [Bytes],
     ids: &'a [Bytes],
@@ -100,18 +93,7 @@ impl<'a> ReadArguments<'a> {
                         return Err(CommandError::new("ERR MAXCOUNT must be greater than or equal to COUNT"));
                     }
                     let count_max = count_max.min(totals.entries_max());
-                    let total_max = count_max.saturating_mul(keys.len() as u64).min(totals.entries_max());
-                    let is_batch = level.rules().reads_whole_batches && total_max <= BATCH_MAX;
-                    return Ok(ReadArguments {
-                        group,
-                        no_ack,
-                        min_idle_ms,
-                        count_max,
-                        is_batch,
-                        totals,
-                        keys,
-                        ids,
-                    });
+                    return Ok(ReadArguments { group, no_ack, min_idle_ms, count_max, totals, keys, ids });
                 }
                 _ => break,
             }
@@ -156,7 +138,7 @@ fn has_room(call: &Call, fields: &[Bytes]) -> bool {
 
 /// Returns the number of a stream's entries before the id `first`, and as many of the others as fit
 /// into the reply. If `must_return` is true, includes the first of them even if the reply may have
-/// no room for it. A batch includes all of them.
+/// no room for it.
 fn next_entries(
     call: &mut Call,
     stream: &Stream,
@@ -168,7 +150,7 @@ fn next_entries(
     let mut found = Vec::new();
     let earlier =
         stream.visit(call, first..=StreamId::MAX, Direction::Forward, &mut |call, id, fields| {
-            let is_needed = request.is_batch || must_return && found.is_empty();
+            let is_needed = must_return && found.is_empty();
             if !is_needed && !has_room(call, &fields) {
                 return Ok(false);
             }
@@ -226,11 +208,14 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
     let mut request = ReadArguments::parse(call.args(), true, call.level())?;
     let Some([group_name, consumer_name]) = request.group else { unreachable!("the parser checks this") };
     let requested_count = request.count_max;
-    if !request.is_batch {
-        request.count_max = requested_count.min((delivered_max(call) / request.keys.len() as u64).max(1));
-    }
+    let share = (delivered_max(call) / request.keys.len() as u64).max(1);
+    // A client that names a count may take a short reply for the end of the stream. Past the budget,
+    // the reply is short all the same, because an error would stall a consumer with a large backlog.
+    let may_exceed_share = requested_count != u64::MAX && call.rules().honors_large_counts;
+    let mut spare = if may_exceed_share { affordable_deliveries(call) - delivered_max(call) } else { 0 };
     let mut streams = Vec::new();
     for (key, id) in request.keys.iter().zip(request.ids) {
+        request.count_max = requested_count.min(share + spare);
         let (opened, mut stream) = open(call, key)?;
         call.count_lookup(opened.exists());
         let mut group = group_of_read(call, Some(&stream), key, group_name)?;
@@ -262,6 +247,7 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
         };
         call.save_unseen(opened, stream.close())?;
         if let Some(found) = found {
+            spare = spare.saturating_sub((found.len() as u64).saturating_sub(share));
             request.totals.end_stream(found.len());
             streams.push((Reply::Bytes(key.clone()), Reply::Array(found)));
         }
@@ -325,7 +311,7 @@ struct Delivery {
 
 impl Delivery {
     /// Chooses as many entries as fit into the reply. If `must_return` is true, includes the first
-    /// entry even if the reply may have no room for it. A batch includes all of them.
+    /// entry even if the reply may have no room for it.
     fn choose(
         call: &mut Call,
         stream: &Stream,
@@ -344,7 +330,7 @@ impl Delivery {
             found.next(call, |probe, (_, (id, _))| stream.probe_delivery(probe, group, *id))
         {
             let fields = stream.get(call, id)?.ok_or_else(|| corrupt("a stream", "an entry is missing"))?;
-            let is_needed = request.is_batch || must_return && at == 0;
+            let is_needed = must_return && at == 0;
             if request.totals.is_reached() || !is_needed && !has_room(call, &fields) {
                 delivery.idle.found.truncate(at);
                 return Ok(delivery);

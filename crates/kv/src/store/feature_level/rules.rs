@@ -45,7 +45,7 @@ const LEVEL_1: Rules = Rules {
     enforces_index_limits: false,
     scorers: false,
     rereads_all_pending: false,
-    reads_whole_batches: false,
+    honors_large_counts: false,
     database_imports: false,
 };
 
@@ -91,7 +91,7 @@ const LEVEL_4: Rules = Rules {
     enforces_index_limits: true,
     scorers: true,
     rereads_all_pending: true,
-    reads_whole_batches: true,
+    honors_large_counts: true,
     database_imports: true,
     requeues_non_blocking_pops: true,
     inlines_sole_replies: true,
@@ -158,9 +158,9 @@ pub struct Rules {
     pub scorers: bool,
     /// Whether `XREADGROUP` with an id fails if it can't return all requested pending entries.
     pub rereads_all_pending: bool,
-    /// Whether `XREAD` and `XREADGROUP` fail if they can't return as many new entries as `COUNT`
-    /// asks for, although the stream has them.
-    pub reads_whole_batches: bool,
+    /// Whether a `COUNT` lets `XREADGROUP` deliver as many new entries as its budget allows, rather
+    /// than a fixed number that is divided among the streams.
+    pub honors_large_counts: bool,
     /// Whether an import can be confined to some databases, while clients use the others.
     pub database_imports: bool,
 }
