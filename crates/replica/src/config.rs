@@ -62,7 +62,8 @@ pub struct Config {
     /// While nobody is waiting for them, a follower collects committed entries up to this size, or
     /// until the next tick. This bounds the work in front of its first client's read.
     pub apply_batch_bytes_max: u64,
-    /// For this long after a client's request, a follower applies each entry at once.
+    /// For this long after a client's request, a follower applies each entry at once. It's
+    /// short, so that an occasional request, such as a monitor's, doesn't turn batching off.
     pub eager_apply_ticks: u64,
     /// The size of the key range in one round of the [consistency check](pontoon_kv::consistency).
     pub check_range_bytes: u64,
@@ -96,7 +97,7 @@ impl Config {
             log_bytes_max: Some(128 << 20),
             window_bytes_max: 8 << 20,
             apply_batch_bytes_max: 256 << 10,
-            eager_apply_ticks: 2_400,
+            eager_apply_ticks: 80,
             check_range_bytes: CHECK_RANGE_BYTES,
             cooldown_factor: 32,
         }
