@@ -17,6 +17,8 @@ const SLICE_DIVISOR: u32 = 32;
 
 /// Writes earn one full slice in this time, which by default makes 16,000 keys per second.
 const EARNING_US: u64 = 8_000;
+/// Writes that find the log at rest earn this many times as much, because the cluster has time to spare.
+const SPARE_FACTOR: u64 = 2;
 
 /// Shortest interval between the slices that follow writes, because each entry has a fixed cost.
 const FOLLOWING_US_MIN: u64 = 1_000;
@@ -32,8 +34,8 @@ const SAVED_US_MAX: u64 = 1_000 * INTERVAL_MS;
 /// An opportunity to append a slice.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Occasion {
-    /// The leader has just appended other entries.
-    AfterWrites,
+    /// The leader has just appended other entries, to a log that may have been at rest.
+    AfterWrites { was_at_rest: bool },
     /// The log is at rest at this index.
     Rest { last: Index, has_clients: bool },
 }
@@ -75,9 +77,10 @@ impl ExpiryPace {
         }
         let full = limits.chunks_freed_max / SLICE_DIVISOR;
         match occasion {
-            Occasion::AfterWrites => {
+            Occasion::AfterWrites { was_at_rest } => {
                 let earning_us = self.now_us.saturating_sub(self.appended_us).min(EARNING_US);
-                let keys = (u64::from(full) * earning_us / EARNING_US) as u32;
+                let factor = if was_at_rest { SPARE_FACTOR } else { 1 };
+                let keys = (factor * u64::from(full) * earning_us / EARNING_US) as u32;
                 (earning_us >= FOLLOWING_US_MIN && keys > 0).then_some(keys)
             }
             Occasion::Rest { last, .. } if last != self.rested => None,

@@ -56,9 +56,15 @@ fn a_slice_shares_the_fsync_of_a_write_and_leaves_the_log_to_the_next_one() {
     let mut leader = leader_at(Levels::KNOWN.highest);
     assert!(leader.client(1, "INCR n").contains(&"write 0+2".to_string()));
     finish(&mut leader, 2, true);
-    assert_eq!(slices(&leader), [None, Some(128)]);
+    assert_eq!(slices(&leader), [None, Some(256)]);
     leader.client(2, "INCR n");
-    assert_eq!(slices(&leader)[2..], [None, Some(32)], "2 ms earn a quarter of a slice");
+    assert_eq!(slices(&leader)[2..], [None, Some(64)], "2 ms earn a quarter of that");
+
+    finish(&mut leader, 0, true);
+    leader.client(3, "INCR n");
+    leader.wait(2);
+    leader.client(4, "INCR n");
+    assert_eq!(slices(&leader)[4..], [None, None, Some(32)], "a busy log earns half as much");
 }
 
 #[test]

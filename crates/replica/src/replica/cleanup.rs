@@ -34,7 +34,7 @@ impl Replica {
         }
         let last = self.last_index();
         let occasion = match () {
-            () if last > before => Occasion::AfterWrites,
+            () if last > before => Occasion::AfterWrites { was_at_rest: self.applied == before },
             () if self.applied == last => Occasion::Rest { last, has_clients: self.has_clients() },
             () => return,
         };
