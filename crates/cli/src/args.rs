@@ -67,8 +67,8 @@ Start here:
 Exit codes:
   0    success
   1    usage error, or the command failed; the reason is on stderr
-  2    `get`: no such key
-  3    the outcome of a write is unknown
+  2    `get`: no such key; `undo`: some keys have conflicts
+  3    the outcome of a write is unknown, or `compare` is inconclusive
   75   `serve`: temporary failure, such as a port in use or a full disk; try again
   130  interrupted twice, or once in `cli`";
 

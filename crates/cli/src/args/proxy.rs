@@ -79,8 +79,8 @@ pub struct ProxyArgs {
     /// applications that drop or retry a write after any error
     #[arg(long, env = "PONTOON_PROXY_WAIT_FOR_MAJORITY")]
     pub wait_for_majority: bool,
-    /// Split MGET, MSET, DEL, UNLINK, EXISTS and TOUCH into one command per slot, so that they work
-    /// across shards. Split commands aren't atomic
+    /// Split MGET, MSET, JSON.MGET, JSON.MSET, DEL, UNLINK, EXISTS and TOUCH into one command per
+    /// slot, so that they work across shards. Split commands aren't atomic
     #[arg(long, env = "PONTOON_PROXY_SPLIT_COMMANDS")]
     pub split_commands: bool,
     /// Never combine the short requests of many clients into one pipeline

@@ -119,7 +119,7 @@ settings! {
     /// newly written chunk.
     chunks_freed_max: u32 = "chunks-freed-max", Count, 4_096, 1, 64 << 10, 1;
     /// Time budget of a write, a script or a transaction, in steps of about a microsecond. Other
-    /// requests wait while it runs: with the default, for up to eight seconds.
+    /// requests wait while it runs: with the default, for up to a few seconds.
     write_steps_max: u32 = "write-steps-max", Count, 1 << 22, 1 << 17, 1 << 28, 1;
     /// Memory budget of a write, a script or a transaction: its changes, its intermediate results
     /// and its Lua heap. Every server needs 1.5 times this amount on top of its other memory.
