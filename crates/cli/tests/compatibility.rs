@@ -2,7 +2,7 @@
 //!
 //! The samples in `compatibility/` never change. Each was written by a build that its name
 //! identifies, and [`recipes`] adds new ones. Levels 1, 2 and 3 are commits b5527302, de2a1917 and
-//! 7b32bd6a.
+//! 7b32bd6a, and level 4 is the commit that added its samples.
 //!
 //! - `<level>-log`: a directory after `kill -9` with every type in its log, the same after a clean
 //!   stop, a backup, an archive, and the replies that they must give.
@@ -28,7 +28,7 @@ use crate::support::{Connection, Ended, SingleServer, array, bulk, free_port, po
 const PONTOON: &str = env!("CARGO_BIN_EXE_pontoon");
 
 /// The frozen levels. They are listed here so that removing one from the table fails the tests.
-const FROZEN: [u32; 3] = [1, 2, 3];
+const FROZEN: [u32; 4] = [1, 2, 3, 4];
 
 fn level_of(server: &SingleServer) -> u32 {
     let info = text(&server.call(&["INFO", "raft"]));
@@ -122,8 +122,11 @@ fn the_logs_of_all_frozen_levels_replay() {
 
 #[test]
 fn the_log_of_a_cluster_that_began_at_level_1_replays() {
-    let _watchdog = Watchdog::start();
-    check_log_sample(unpack("3-upgraded-log").path(), 3);
+    let watchdog = Watchdog::start();
+    for level in FROZEN.into_iter().filter(|level| *level >= 3) {
+        watchdog.reset();
+        check_log_sample(unpack(&format!("{level}-upgraded-log")).path(), level);
+    }
 }
 
 /// From level 4 on, a clean stop flushes the state, so the `-log` samples cover it.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::protocol::{
     Announcement, ApplyState, Cause, Changes, Condition, Control, CredentialStatus, Envelope, Greeting,
-    Notice, Position, ReportedState, Role, Status,
+    Notice, Position, REQUEUES_NON_BLOCKING_POPS, ReportedState, Role, Status,
 };
 use pontoon_kv::{Database, Grant, NodeId, Seq, SessionId, Topic};
 use pontoon_resp::Reply;
@@ -150,4 +150,9 @@ fn greetings_keep_their_encoding() {
         assert_eq!(Greeting::parse(format!("+{status}\r\n").as_bytes()), greeting);
         assert_eq!(Reply::from(greeting), Reply::Status(status.into()));
     }
+}
+
+#[test]
+fn the_status_that_announces_requeues_is_frozen() {
+    assert_eq!(REQUEUES_NON_BLOCKING_POPS, "requeues-non-blocking-pops");
 }

@@ -11,7 +11,7 @@ use pontoon_kv::{
     consistency::{Digest, Step},
 };
 
-use crate::{common::*, eviction::pick, quotas::set_quota, step_limits::limited};
+use crate::{common::*, eviction::pick, quotas::set_quota, requeues::write_all, step_limits::limited};
 
 fn hex(bytes: impl AsRef<[u8]>) -> String {
     hex::encode(bytes)
@@ -417,4 +417,55 @@ fn the_nested_json_encoding_is_frozen() {
         ("03 0000000000200000 00000002", &["00", &item]),
     ];
     assert_records(&group, records);
+}
+
+#[test]
+fn the_status_of_an_invalid_document_is_frozen() {
+    let mut group = Group::at_level(FeatureLevel::FOURTH);
+    for line in ["FT.CREATE i SCHEMA t TEXT n NUMERIC", "HSET a t x n 1", "HSET b n x"] {
+        group.run(line);
+    }
+    // Version, status, id, fields, words, size, expiry of the key and of a field.
+    assert_records(&group, &[("08 0000000000200000 02 0ce444d8843f 62", &["01 03 02 02 00 41 00 00"])]);
+}
+
+#[test]
+fn the_import_record_encoding_is_frozen() {
+    let mut group = Group::at_level(FeatureLevel::FOURTH);
+    // Version, state, epoch, operations, offset, id, source, position; its databases, finished ones.
+    for (line, record) in [
+        ("IMPORT BEGIN 0 i s", "01 00 01 00 00 0169 0173 00"),
+        ("IMPORT ABORT 1", "01 03 02 00 00 0169 0173 00"),
+        ("IMPORT BEGIN 2@0,7 i s", "01 00 03 00 00 0169 0173 00 8101"),
+        ("IMPORT APPLY 3 0 300 p 7 0", "01 00 03 01 ac02 0169 0173 0170 8101"),
+        ("IMPORT CUTOVER 3 1", "01 01 03 01 ac02 0169 0173 0170 8101"),
+        ("IMPORT FINISH 3", "01 02 04 01 ac02 0169 0173 0170 8101 8101"),
+        ("IMPORT BEGIN 4 i s", "01 00 05 00 00 0169 0173 00 00 8101"),
+    ] {
+        group.run(line);
+        assert_records(&group, &[("060e", &[record])]);
+    }
+}
+
+#[test]
+fn the_encoding_of_level_4_sessions_is_frozen() {
+    // Version, kind, user, grant, active, window, floor, borrower.
+    let start = "01 02 01 abf0b698b5afc7d1e301 e807 8008 01 02";
+    let [fits, exceeds] = [1021, 1022].map(|length| format!("SET k {}", "x".repeat(length)));
+    let inline = format!("00 04 fd07 {}", "78".repeat(1021));
+    // The origin with its database and key; the distance of the seq from the floor, and the reply.
+    for (setup, write, origin, reply) in [
+        ("RPUSH k a", "LPOP k", "81 00 016b", "00 04 0161"),
+        ("RPUSH k a", "RPOP k", "82 00 016b", "00 04 0161"),
+        ("SADD k a", "SPOP k", "84 00 016b", "00 04 0161"),
+        ("RPUSH k a", "LMPOP 1 k LEFT", "01 00", "00 0502 04016b 0501 040161"),
+        (fits.as_str(), "GETDEL k", "00", inline.as_str()),
+        (exceeds.as_str(), "GETDEL k", "00", "00 00 0000000000500000 8208"),
+    ] {
+        let mut group = Group::at_level(FeatureLevel::FOURTH);
+        group.run(setup);
+        write_all(&mut group, &[command(write)]);
+        let records: Vec<_> = group.pairs(1).iter().map(|(_, record)| hex(record)).collect();
+        assert_eq!(records, [fields(&[start, origin, reply])], "{write}");
+    }
 }

@@ -63,7 +63,7 @@ fn a_requeue_undoes_each_kind_of_pop_exactly_once() {
 }
 
 /// Opens a proxy's session, in which a client executes these writes.
-fn write_all(group: &mut Group, writes: &[Command]) -> SessionId {
+pub(crate) fn write_all(group: &mut Group, writes: &[Command]) -> SessionId {
     let session = group.open_kind(SessionKind::Client(linked(1, "secret")));
     for (seq, write) in (1..).zip(writes) {
         let kind = WriteKind::Ordered { after: Seq(0) };

@@ -20,7 +20,7 @@ use crate::support::{Connection, Ended, Process, SingleServer, pontoon, tables, 
 type Values = &'static [(&'static str, &'static str)];
 
 /// The values that each level adds, starting with level 1.
-const LEVELS: &[&[Values]] = &[&[&VALUES], &[&INDEXES, EDITS], &[LEVEL_3]];
+const LEVELS: &[&[Values]] = &[&[&VALUES], &[&INDEXES, EDITS], &[LEVEL_3], &[LEVEL_4]];
 
 /// Commands that write values of all types, and commands that read them back. Tabs don't separate
 /// arguments.
@@ -84,6 +84,28 @@ const LEVEL_3: &[(&str, &str)] = &[
     ("BF.RESERVE sparse 0.001 300000000", "BF.INFO sparse"),
     ("BF.MADD sparse a b", "BF.MEXISTS sparse a b c"),
     ("CONFIG SET db9-bytes-max 1mb db9-record-expired yes", "CONFIG GET db9-record-expired"),
+];
+
+/// Like [`VALUES`], for level 4.
+const LEVEL_4: &[(&str, &str)] = &[
+    ("EVAL for\ti=1,3000\tdo\tredis.call('SET','gone:'..i,i,'PX',1)end 0", "EXISTS gone:1"),
+    ("ACL SETUSER analyst +@timeseries -@topk", "ACL GETUSER analyst"),
+    (
+        "EVAL redis.call('SELECT',9)redis.call('SET','overdue','v','PXAT',5) 0",
+        "EVAL redis.call('SELECT',9)return\tredis.call('XRANGE','__expired__','-','+') 0",
+    ),
+    ("HSET h:3 number invalid", "FT.SEARCH hashes run SCORER TFIDF WITHSCORES NOCONTENT"),
+    ("EVAL for\ti=1,10200\tdo\tredis.call('XADD','backlog',i,'f','')end 0", "XLEN backlog"),
+    ("XGROUP CREATE backlog workers 0", "XINFO GROUPS backlog"),
+    ("XREADGROUP GROUP workers ann COUNT 10100 NOACK STREAMS backlog >", "XPENDING backlog workers"),
+    ("IMPORT BEGIN 0@7 id source", "IMPORT STATUS"),
+    (
+        "IMPORT APPLY 1 0 10 position 7 3 SET imported value",
+        "EVAL redis.call('SELECT',7)return\tredis.call('GET','imported') 0",
+    ),
+    ("SET outside value", "GET outside"),
+    ("IMPORT CUTOVER 1 1", "IMPORT STATUS"),
+    ("IMPORT FINISH 1", "IMPORT STATUS"),
 ];
 
 /// Changes to long JSON arrays, which level 2 stores in pages.

@@ -82,8 +82,6 @@ const LEVEL_3: Rules = Rules { release: "0.3.0", revision: Some(1), bloom_filter
 const LEVEL_4: Rules = Rules {
     release: "0.3.0",
     revision: Some(1),
-    // Open, so raise the revision with every change to a write's result or step count.
-    is_frozen: false,
     empty_categories: true,
     records_overdue_keys: true,
     reserves_expiry_stream: true,
