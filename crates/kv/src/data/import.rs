@@ -132,7 +132,11 @@ impl Encoding for Import {
     }
 }
 
+/// Reads a set of databases. An empty one is left out at the end of the record.
 fn read_optional_bits(from: &mut Decoder) -> Result<u16, DecodeError> {
-    let bits = if from.remaining() == 0 { 0 } else { from.varint()? };
-    u16::try_from(bits).map_err(|_| DecodeError::Invalid("the import's databases are out of range"))
+    if from.remaining() == 0 {
+        return Ok(0);
+    }
+    let bits = u16::try_from(from.varint()?).ok().filter(|bits| *bits != 0 || from.remaining() > 0);
+    bits.ok_or(DecodeError::Invalid("the import's databases are out of range"))
 }
