@@ -192,7 +192,7 @@ fn disguise(port: u16, change: fn(Reply) -> Reply) -> u16 {
 fn a_check_reports_what_the_application_would_be_missing() {
     let Some(redis) = Program::Redis88.start(None) else { return };
     let cluster = start_cluster();
-    run(&mut redis.connect(), "SET a 1; CLIENT ID");
+    run(&mut redis.connect(), "SET a 1; CLIENT ID; SLAVEOF NO ONE; REPLICAOF NO ONE");
     // The second check sees the commands of the first.
     for _ in 0..2 {
         let checked = pontoon(&cluster, &["import", &redis.url(), "--check"]);

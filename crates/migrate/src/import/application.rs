@@ -10,8 +10,8 @@ use crate::{
     source::Source,
 };
 
-/// Commands sent by replicas and by the importer rather than by applications.
-const OF_TOOLS: [&str; 3] = ["psync", "replconf", "sync"];
+/// Commands sent by replicas, Sentinel and the importer rather than by applications.
+const OF_TOOLS: [&str; 5] = ["psync", "replconf", "replicaof", "slaveof", "sync"];
 
 const OLD_DEL: &str = "when JSON.DEL empties a document, the source keeps the key but Pontoon deletes it, even during a \
      live import: check the copy with `pontoon compare`";
