@@ -256,6 +256,16 @@ fn a_count_is_delivered_in_full_from_level_4() {
 }
 
 #[test]
+fn the_reads_of_a_transaction_share_the_room_for_large_counts() {
+    let mut group = Group::new();
+    fill(&mut group, 24_000);
+    group.set_limits(Limits { write_steps_max: 1_200_000, ..group.limits });
+    let read = command("XREADGROUP GROUP g c COUNT 50000 NOACK STREAMS s >");
+    let replies = elements(group.execute(Command::batch(vec![read; 2])));
+    assert_eq!(Vec::from_iter(replies.into_iter().map(|reply| delivered(reply).len())), [12_000, 10_000]);
+}
+
+#[test]
 fn a_count_beyond_the_budget_still_drains_a_backlog() {
     let mut group = with_few_steps();
     fill(&mut group, 3_000);

@@ -212,10 +212,10 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
     // A client that names a count may take a short reply for the end of the stream. Past the budget,
     // the reply is short all the same, because an error would stall a consumer with a large backlog.
     let may_exceed_share = requested_count != u64::MAX && call.rules().honors_large_counts;
-    let mut spare = if may_exceed_share { affordable_deliveries(call) - delivered_max(call) } else { 0 };
+    let extra_max = if may_exceed_share { affordable_deliveries(call) - delivered_max(call) } else { 0 };
     let mut streams = Vec::new();
     for (key, id) in request.keys.iter().zip(request.ids) {
-        request.count_max = requested_count.min(share + spare);
+        request.count_max = requested_count.min(share + extra_max.saturating_sub(*call.extra_deliveries()));
         let (opened, mut stream) = open(call, key)?;
         call.count_lookup(opened.exists());
         let mut group = group_of_read(call, Some(&stream), key, group_name)?;
@@ -247,7 +247,7 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
         };
         call.save_unseen(opened, stream.close())?;
         if let Some(found) = found {
-            spare = spare.saturating_sub((found.len() as u64).saturating_sub(share));
+            *call.extra_deliveries() += (found.len() as u64).saturating_sub(share);
             request.totals.end_stream(found.len());
             streams.push((Reply::Bytes(key.clone()), Reply::Array(found)));
         }

@@ -62,6 +62,8 @@ pub(crate) struct Budget {
     pub(super) scanned: Option<(Database, ScanPosition)>,
     /// Number of random seeds that a read has used so far.
     pub(super) seeds: u64,
+    /// See [`Call::extra_deliveries`].
+    extra_deliveries: u64,
     /// Whether the read ended with [`Failure::Undecided`], so that its reply doesn't count.
     pub(crate) is_undecided: bool,
     /// Whether the command that ended last has failed, and was rolled back.
@@ -100,6 +102,7 @@ impl Budget {
             converted_bytes: 0,
             scanned: None,
             seeds: 0,
+            extra_deliveries: 0,
             is_undecided: false,
             is_undone: false,
             slots: SlotUse::None,
@@ -255,6 +258,11 @@ impl Call<'_, '_> {
     /// Returns the maximum number of steps of a write, and the lower step limit, if any.
     pub(crate) fn steps_max(&self) -> (u64, Option<u64>) {
         (self.limits.write_steps_max.into(), self.budget.step_limit)
+    }
+
+    /// The number of stream entries that the request's reads have delivered beyond their shares.
+    pub(crate) fn extra_deliveries(&mut self) -> &mut u64 {
+        &mut self.budget.extra_deliveries
     }
 
     /// Maximum size of a temporary buffer. A write may use half of its remaining memory, which
