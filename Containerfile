@@ -4,7 +4,7 @@
 #   docker run --volume pontoon:/data --publish 127.0.0.1:7001:7001 --env PONTOON_PASSWORD=... localhost/pontoon
 #
 # compose.yaml and packaging/helm start whole clusters.
-FROM rust:1.95.0-bookworm AS build
+FROM rust:1.100.1-bookworm AS build
 # `dist` makes a faster program with profile-guided optimization, and takes much longer to compile.
 ARG PROFILE=release
 # For `pontoon --version`.

@@ -20,13 +20,13 @@ jobs:
     timeout-minutes: 45
     # `.ci/install` needs Debian. Some checks create namespaces as root, and keep their data in memory.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --init --privileged --shm-size=8g
     steps:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
       - uses: actions/setup-node@v4
-        with: { node-version: 22 }
+        with: { node-version: 26 }
       - uses: mamba-org/setup-micromamba@v2
         with: { init-shell: none }
       - run: apt-get update && apt-get install --yes --no-install-recommends python3-venv

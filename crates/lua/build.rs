@@ -18,6 +18,9 @@ use std::{
     process::Command,
 };
 
+// Only its C files are used: see `source_of_lua`.
+use lua_src as _;
+
 /// Files of the interpreter. Its libraries aren't used.
 const SOURCES: [&str; 20] = [
     "lapi", "lauxlib", "lcode", "ldebug", "ldo", "ldump", "lfunc", "lgc", "llex", "lmem", "lobject",

@@ -1,6 +1,6 @@
 //! A TCP connection to a server.
 
-use std::{convert::Infallible, future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{future::pending, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes, BytesMut};
 use pontoon_resp::{ErrorCode, Reply, ReplyLimits, ReplyParser, connect::DIALER, encode_request};
@@ -61,12 +61,8 @@ pub(crate) async fn run(
 
 /// Performs an extra handshake after each change to the TLS configuration. A connection may stay
 /// open for months, during which the server would keep warning about the previous certificate.
-async fn present_renewals(
-    options: &ClerkOptions,
-    server: &str,
-    first: Option<Arc<ClientConfig>>,
-) -> Infallible {
-    let Some(mut presented) = first else { return pending().await };
+async fn present_renewals(options: &ClerkOptions, server: &str, first: Option<Arc<ClientConfig>>) -> ! {
+    let Some(mut presented) = first else { pending::<!>().await };
     loop {
         sleep(RENEWAL_INTERVAL).await;
         let Some(renewed) = options.current_tls().filter(|tls| !Arc::ptr_eq(tls, &presented)) else {

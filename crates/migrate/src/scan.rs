@@ -365,7 +365,7 @@ fn put_part(
             Some(ValueType::List) => put_all(commands, "RPUSH", key, elements.chunks(1)),
             Some(ValueType::Set) => put_all(commands, "SADD", key, elements.chunks(1)),
             Some(ValueType::SortedSet) => {
-                elements.chunks_exact_mut(2).for_each(|pair| pair.swap(0, 1));
+                elements.as_chunks_mut::<2>().0.iter_mut().for_each(|pair| pair.swap(0, 1));
                 put_all(commands, "ZADD", key, elements.chunks(2))
             }
             Some(ValueType::String | ValueType::Stream | ValueType::Json | ValueType::Bloom) | None => {

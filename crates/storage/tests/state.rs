@@ -280,7 +280,7 @@ fn the_bounds_of_a_scan_may_be_longer_than_any_key() {
     let directory = Directory::new();
     let mut store = open(directory.path());
     let longest = |last: u8| [&[b'k'; u16::MAX as usize - 1][..], &[last]].concat();
-    let pairs = [b'a', b'b', b'c'].map(|last| (Bytes::from(longest(last)), Some(Bytes::from(vec![last]))));
+    let pairs = b"abc".map(|last| (Bytes::from(longest(last)), Some(Bytes::from(vec![last]))));
     store.write(Index(1), WriteBatch::from(pairs)).expect("the store accepts it");
     let beyond = |last: u8| [longest(last), vec![0]].concat();
     let visited = |from: &[u8], to: &[u8]| {

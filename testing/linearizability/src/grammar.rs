@@ -158,7 +158,8 @@ impl<'g, 'a> Parser<'g, 'a> {
 
 pub(super) fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
     const STRIDE: usize = 256;
-    let strides = a.chunks_exact(STRIDE).zip(b.chunks_exact(STRIDE)).take_while(|(a, b)| a == b).count();
+    let strides =
+        a.as_chunks::<STRIDE>().0.iter().zip(b.as_chunks::<STRIDE>().0).take_while(|(a, b)| a == b).count();
     let start = strides * STRIDE;
     start + a[start..].iter().zip(&b[start..]).take_while(|(a, b)| a == b).count()
 }

@@ -57,11 +57,16 @@ impl Failure {
         Failure::silent(self.code)
     }
 
+    /// Prints the message, if any, to stderr, for a command that goes on.
+    pub fn print(self) {
+        self.reported_by(|line| drop(io::stderr().write_all(line.as_bytes())));
+    }
+
     /// Prints the message, if any, to stderr and returns the exit code.
     pub fn report(self) -> ExitCode {
-        let code = self.code;
-        self.reported_by(|line| drop(io::stderr().write_all(line.as_bytes())));
-        ExitCode::from(code)
+        let code = ExitCode::from(self.code);
+        self.print();
+        code
     }
 }
 

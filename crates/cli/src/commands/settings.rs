@@ -157,7 +157,7 @@ fn run_in_shards<T: Send>(
             if !outcomes[0].0.is_unsharded() {
                 let advice = "if a shard was split in the meantime, run the command again";
                 Failure::new(format_args!("done, but the shards can't be listed: {reason}; {advice}"))
-                    .report();
+                    .print();
             }
             Vec::new()
         });

@@ -279,7 +279,7 @@ impl Errors {
 
     fn print(&mut self) {
         if let Some((first, last, error)) = self.unprinted.take() {
-            Failure::new(format_args!("{}: {error}", first.through(last))).report();
+            Failure::new(format_args!("{}: {error}", first.through(last))).print();
         }
     }
 }

@@ -51,7 +51,7 @@ pub fn run(client: &mut Client, history_file: Option<PathBuf>) -> Result<(), Fai
             Err(ReadlineError::Interrupted) => Next::Continue,
             Err(ReadlineError::Eof) => Next::Exit,
             Err(ReadlineError::Io(error)) if error.kind() == ErrorKind::InvalidData => {
-                Failure::new(NOT_UTF8).report();
+                Failure::new(NOT_UTF8).print();
                 Next::SkipAfterError
             }
             Err(error) => return Err(unusable(error)),
@@ -96,7 +96,7 @@ fn run_line(line: &str, client: &mut Client, history: &mut HistoryFile) -> Resul
     let words = match parse_line(&Bytes::copy_from_slice(line.as_bytes())) {
         Ok(words) => words,
         Err(reason) => {
-            Failure::new(format_args!("not executed: {reason}")).report();
+            Failure::new(format_args!("not executed: {reason}")).print();
             return Ok(Next::SkipAfterError);
         }
     };
@@ -127,7 +127,7 @@ fn run_line(line: &str, client: &mut Client, history: &mut HistoryFile) -> Resul
         }
         Ok(Outcome::Interrupted { .. }) => return Err(Failure::silent(INTERRUPTED)),
         Err(failure) => {
-            failure.report();
+            failure.print();
             Next::SkipAfterError
         }
     };

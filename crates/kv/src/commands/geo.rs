@@ -382,7 +382,7 @@ impl<'a> Search<'a> {
             _ => Vec::new(),
         };
         // Without `ANY` and `DESC`, `COUNT` selects the nearest members, so they must be sorted.
-        let nearest = Some(Direction::Forward).filter(|_| self.count > 0 && !self.takes_any);
+        let nearest = (self.count > 0 && !self.takes_any).then_some(Direction::Forward);
         match self.order.or(nearest) {
             Some(Direction::Forward) => found.sort_by(|one, other| one.distance.total_cmp(&other.distance)),
             Some(Direction::Backward) => found.sort_by(|one, other| other.distance.total_cmp(&one.distance)),

@@ -149,7 +149,7 @@ impl Add {
 
     /// Returns the new score of a member, or `None` if an option such as `NX` prevents the change.
     fn score(&self, old: Option<f64>, number: f64) -> Result<Option<f64>, CommandError> {
-        let Some(old) = old else { return Ok(Some(number).filter(|_| !self.if_present)) };
+        let Some(old) = old else { return Ok((!self.if_present).then_some(number)) };
         if self.if_missing {
             return Ok(None);
         }
@@ -158,7 +158,7 @@ impl Add {
             return Err(NOT_A_NUMBER);
         }
         let holds = (!self.if_greater || score > old) && (!self.if_less || score < old);
-        Ok(Some(score).filter(|_| holds))
+        Ok(holds.then_some(score))
     }
 }
 

@@ -48,7 +48,7 @@ fn hash(bytes: &[u8]) -> u64 {
 pub(crate) fn kept_estimate(value: &[u8]) -> Result<Option<u64>, CommandError> {
     let header = check_header(value, value.len())?;
     let estimate = header[ESTIMATE..].iter().rfold(0, |number, byte| number << 8 | u64::from(*byte));
-    Ok(Some(estimate).filter(|_| header[HEADER_BYTES - 1] & OUTDATED == 0))
+    Ok((header[HEADER_BYTES - 1] & OUTDATED == 0).then_some(estimate))
 }
 
 /// Whether a value of `len` bytes that begins with `start` has the dense form.

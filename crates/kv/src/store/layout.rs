@@ -269,7 +269,7 @@ mod tests {
         let mut keys = BTreeSet::new();
         for len in (1..400).chain([64 << 10, 1 << 20]) {
             let mut user_key = vec![b'k'; len];
-            for last in [b'a', b'b'] {
+            for last in *b"ab" {
                 user_key[len - 1] = last;
                 let key = head_key(Database::default(), &user_key);
                 assert!(key.len() <= 256, "{} bytes for a key of {len}", key.len());

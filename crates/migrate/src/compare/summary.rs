@@ -149,10 +149,10 @@ impl Summary {
             }
             Some(ValueType::Set) => elements.iter().for_each(|member| digest.add([member])),
             Some(ValueType::SortedSet) => {
-                for pair in elements.chunks_exact(2) {
+                for [member, score] in elements.as_chunks().0 {
                     // Servers print the same score in different ways. Adding 0 turns -0 into 0.
-                    let score = str::from_utf8(&pair[1]).ok().and_then(|text| text.parse::<f64>().ok());
-                    digest.add([&pair[0][..], &(score.unwrap_or(f64::NAN) + 0.0).to_le_bytes()]);
+                    let score = str::from_utf8(score).ok().and_then(|text| text.parse::<f64>().ok());
+                    digest.add([&member[..], &(score.unwrap_or(f64::NAN) + 0.0).to_le_bytes()]);
                 }
             }
             Some(ValueType::String | ValueType::Stream | ValueType::Json | ValueType::Bloom) | None => {

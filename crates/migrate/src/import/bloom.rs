@@ -47,9 +47,9 @@ impl Defaults {
         let arguments = replies.next().and_then(module_arguments).unwrap_or_default();
         let settings = replies.next().and_then(texts).unwrap_or_default();
         // Redis 8's settings override the arguments with which the module was loaded.
-        let pairs = arguments.chunks_exact(2).chain(settings.chunks_exact(2));
+        let pairs = arguments.as_chunks().0.iter().chain(settings.as_chunks().0);
         let apply =
-            |defaults: Defaults, pair: &[Bytes]| defaults.with(&pair[0], &pair[1]).unwrap_or(defaults);
+            |defaults: Defaults, [name, value]: &[Bytes; 2]| defaults.with(name, value).unwrap_or(defaults);
         Some(pairs.fold(Defaults::STANDARD, apply))
     }
 

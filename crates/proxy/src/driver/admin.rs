@@ -1,6 +1,6 @@
 //! The proxy's admin port, which serves Prometheus metrics and health checks over HTTP.
 
-use std::{convert::Infallible, future::ready, io, net, rc::Rc, time::SystemTime};
+use std::{future::ready, io, net, rc::Rc, time::SystemTime};
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -31,7 +31,7 @@ pub(super) fn register(listener: net::TcpListener) -> io::Result<TcpListener> {
 pub(super) async fn serve(listener: TcpListener, proxy: Rc<Proxy>) {
     admin_port::accept(listener, |stream, _, place| {
         let proxy = proxy.clone();
-        let service = service_fn(move |request| ready(Ok::<_, Infallible>(respond(&request, &proxy))));
+        let service = service_fn(move |request| ready(Ok::<_, !>(respond(&request, &proxy))));
         let mut http = http1::Builder::new();
         http.keep_alive(false).max_buf_size(HEADER_BYTES_MAX);
         spawn_local(place.run(http.serve_connection(TokioIo::new(stream), service)));

@@ -51,7 +51,7 @@ pub(super) fn unavailable(shard: ShardId, env: &Env) -> Bytes {
 /// Encodes the text of an error as a reply.
 pub(super) fn error_frame(error: &[u8]) -> Bytes {
     let text = error.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte });
-    [b'-'].into_iter().chain(text).chain(*b"\r\n").collect()
+    b"-".iter().copied().chain(text).chain(*b"\r\n").collect()
 }
 
 /// Whether an encoded reply is an error.

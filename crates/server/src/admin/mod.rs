@@ -9,7 +9,6 @@ mod health;
 mod metrics;
 
 use std::{
-    convert::Infallible,
     io,
     net::{SocketAddr, TcpListener},
     sync::{Arc, OnceLock},
@@ -159,7 +158,7 @@ async fn answer(
             *response.status_mut() = status;
             let text_format = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
             response.headers_mut().insert(CONTENT_TYPE, text_format);
-            Ok::<_, Infallible>(response)
+            Ok::<_, !>(response)
         }
     };
     http1::Builder::new()

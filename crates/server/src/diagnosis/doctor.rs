@@ -308,7 +308,7 @@ impl ServerChecks<'_> {
         // The caches hold records without compression, which usually halves the files.
         let is_large = |sample: &Sample| sample.state_bytes > sample.store_bytes / 4;
         let streak =
-            self.streak(DISK_READS_MAX, |sample, _| Some(sample.disk_reads).filter(|_| is_large(sample)))?;
+            self.streak(DISK_READS_MAX, |sample, _| is_large(sample).then_some(sample.disk_reads))?;
         let sample = self.case.last_sample(self.server)?;
         let text = format!(
             "Server {} has too little memory for its working set: {} reads per second are going to disk",

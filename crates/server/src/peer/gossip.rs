@@ -3,7 +3,7 @@
 //! Each address has a task with one connection, on which a question and its answer alternate. The
 //! task keeps only the newest gossip, so nothing queues up for a server that is slow or gone.
 
-use std::{collections::BTreeMap, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
@@ -108,7 +108,7 @@ fn log_refusal(context: &Context, address: &str, error: &HandshakeError) {
 }
 
 /// Answers the gossip and the forwarded changes of another server until its connection ends.
-pub(super) async fn answer(context: &Context, connection: Connection) -> Result<Infallible, ConnectionError> {
+pub(super) async fn answer(context: &Context, connection: Connection) -> Result<!, ConnectionError> {
     let mut exchange = Exchange::new(connection);
     loop {
         let answer = match exchange.receive(2 * IDLE_MAX).await? {

@@ -4,7 +4,7 @@
 //! introduces itself as the initial member it would become. The handshake alone answers the
 //! question, because it's authenticated and includes the other server's last log index.
 
-use std::{convert::Infallible, io, net::TcpListener as StdListener};
+use std::{io, net::TcpListener as StdListener};
 
 use pontoon_kv::{Index, NodeId};
 use pontoon_wire::handshake::{Identity, Peer, Purpose};
@@ -89,7 +89,7 @@ impl NewcomerPort {
         }
     }
 
-    async fn accept<F>(&self, serve: impl Fn(TcpStream) -> F) -> Infallible
+    async fn accept<F>(&self, serve: impl Fn(TcpStream) -> F) -> !
     where
         F: Future<Output = ()> + Send + 'static,
     {

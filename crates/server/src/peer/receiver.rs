@@ -1,10 +1,7 @@
 //! Receives the messages of one other member and delivers them to the
 //! [`PeerSink`](super::PeerSink).
 
-use std::{
-    convert::Infallible,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use pontoon_kv::{DirectoryId, GroupId, NodeId};
@@ -30,7 +27,7 @@ const RECEIVING_PERIOD: Duration = Duration::from_millis(50);
 /// The receiver of a member's latest connection. A new connection ends the previous receiver, whose
 /// connection may be silently dead.
 #[derive(Default)]
-pub(super) struct ReceiverSlot(Mutex<Option<oneshot::Sender<Infallible>>>);
+pub(super) struct ReceiverSlot(Mutex<Option<oneshot::Sender<!>>>);
 
 impl ReceiverSlot {
     pub(super) fn close(&self) {
@@ -76,7 +73,7 @@ async fn receive_messages(
     directory: DirectoryId,
     shard: Option<ShardId>,
     frames: &mut FrameReader,
-) -> Result<Infallible, ConnectionError> {
+) -> Result<!, ConnectionError> {
     let mut reported = Instant::now();
     loop {
         let mut batch: Option<(GroupId, Vec<Message>)> = None;

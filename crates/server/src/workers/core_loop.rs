@@ -1,7 +1,6 @@
 //! One iteration of the core loop: passes events to the replica, and performs its outputs.
 
 use std::{
-    convert::Infallible,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -86,7 +85,7 @@ pub(crate) struct DiskThreads {
     pub(crate) queued_outcomes: Arc<QueuedBytes>,
     pub(crate) pinned: Arc<PinnedViews>,
     /// Dropping this ends the thread that checks the free disk space.
-    pub(crate) _runs: Sender<Infallible>,
+    pub(crate) _runs: Sender<!>,
 }
 
 impl CoreLoop for Core {

@@ -2,7 +2,6 @@
 //! Also probes the state disk, and notices if somebody deletes the data directory.
 
 use std::{
-    convert::Infallible,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -37,7 +36,7 @@ pub(crate) struct SpaceWatch {
     pub(crate) staged: Arc<StagedSnapshots>,
     pub(crate) core: CoreHandle,
     /// Disconnected when the core ends.
-    pub(crate) core_runs: Receiver<Infallible>,
+    pub(crate) core_runs: Receiver<!>,
 }
 
 impl SpaceWatch {

@@ -39,10 +39,7 @@ impl Current {
             SealError::Corrupt => corrupt("it does not match its checksum".to_owned()),
             SealError::Unsupported(version) => OpenError::Unsupported { path: path.clone(), version },
         })?;
-        let numbers: Vec<u64> = body
-            .chunks_exact(8)
-            .map(|chunk| u64::from_le_bytes(chunk.try_into().expect("eight bytes")))
-            .collect();
+        let numbers: Vec<u64> = body.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect();
         match numbers[..] {
             [owner, generation, base] if owner == group.0 => {
                 Ok(Some(Current { generation, base: Index(base) }))

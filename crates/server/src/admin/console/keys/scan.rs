@@ -66,7 +66,7 @@ impl<'a> Scan<'a> {
         let Some(range) = self.cursor.remaining.pop_front() else { return Ok(Vec::new()) };
         let browser = self.browser;
         let literal = browser.key.iter().flat_map(|byte| [b'\\', *byte]);
-        let pattern: Bytes = literal.chain([b'*']).collect();
+        let pattern: Bytes = literal.chain(*b"*").collect();
         let mut words = vec![range.start.to_string().into(), "MATCH".into(), pattern];
         words.extend(["COUNT".into(), count.to_string().into()]);
         if let Some(value_type) = browser.value_type {
