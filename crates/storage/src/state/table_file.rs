@@ -1,6 +1,6 @@
 //! Verifies a table file against the checksums that it contains.
 //!
-//! The manifest's checksum of a whole file can't prove corruption, because lsm-tree 3.1.10 gets it
+//! The manifest's checksum of a whole file can't prove corruption, because lsm-tree 3.1.14 gets it
 //! wrong after a short write: its writer hashes the whole buffer even if the file takes only part
 //! of it, and then hashes the rest again. The file's own checksums cover every byte, too:
 //!

@@ -1,7 +1,7 @@
 //! Target sizes of the tree's levels. They follow the size of the tree, like RocksDB's dynamic
 //! level sizes: the level above the last one has a tenth of it.
 //!
-//! lsm-tree 3.1.10 has fixed targets, so that level may be as large as the last one. And it limits
+//! lsm-tree 3.1.14 has fixed targets, so that level may be as large as the last one. And it limits
 //! only the lower level's part of a merge. New values have ascending ids, so they all fall into the
 //! range of one table below. One merge would copy most of the data, and the writer would stall.
 //!
