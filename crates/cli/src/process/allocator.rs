@@ -56,7 +56,7 @@ impl Allocator {
     /// Releases the blocks of this thread that other threads have freed. A thread that has stopped
     /// allocating must call this now and then.
     pub fn collect() {
-        // Without force, mimalloc 2.3.2 keeps the freed pages resident while the thread is idle.
+        // Without force, the freed pages may stay resident while the thread is idle.
         mi_collect(true);
     }
 }
