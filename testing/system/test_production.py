@@ -70,7 +70,7 @@ class Host:
                 self.shell(line)
 
     def start(self, unit):
-        text = (PACKAGING / f"debian/{unit}.service").read_text()
+        text = (PACKAGING / f"debian/{unit}.service").read_text().replace("%t", "/var/run")
         values = lambda key: re.findall(rf"^{key}=[-+]?(.*)", text, re.MULTILINE)
         [user], [start] = values("User"), values("ExecStart")
         variables = [f"AWS_ENDPOINT={store.endpoint}", *" ".join(values("Environment")).split()]
@@ -79,6 +79,8 @@ class Host:
         for name, file in (credential.split(":") for credential in values("LoadCredential")):
             self.shell(f"install -D --owner {user} --mode 400 {file} /var/credentials/{name}")
             variables.append("CREDENTIALS_DIRECTORY=/var/credentials")
+        for name in values("RuntimeDirectory"):
+            self.shell(f"install --directory --owner {user} --mode {values('RuntimeDirectoryMode')[0]} /var/run/{name}")
         for line in values("ExecStartPre"):
             self.shell(line)
         as_user = ["setpriv", "--reuid", user, "--regid", user, "--clear-groups", "env", *variables]
