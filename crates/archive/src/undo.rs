@@ -1,10 +1,10 @@
 //! `pontoon undo`: reverses selected writes in a running cluster.
 //! See `docs/internals/design/undo.md`.
 //!
-//! 1. A [`follower`] replays each shard's archive once, from before `--since` up to the present.
-//! 2. Meanwhile, the [`tracker`] saves the [`image`] of each key before its first selected write,
-//!    and notes any other write to it. All of that goes into the [`ledger`], which is on disk.
-//! 3. A [`round`] compares the live keys with the end of the replay, and [`swap`]s in the images of
+//! 1. A `follower` replays each shard's archive once, from before `--since` up to the present.
+//! 2. Meanwhile, the `tracker` saves the `image` of each key before its first selected write,
+//!    and notes any other write to it. All of that goes into the `ledger`, which is on disk.
+//! 3. A `round` compares the live keys with the end of the replay, and `swap`s in the images of
 //!    those that are the same. The others wait for the next round, after the replay has caught up.
 
 mod cluster;
