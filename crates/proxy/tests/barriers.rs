@@ -81,7 +81,7 @@ fn a_long_pipeline_that_timed_out_is_cut_only_if_others_are_waiting() {
     let mut script = Script::new();
     script.connect(1);
     script.send(1, &["INCR n"; 10].join(";"));
-    script.pass(10);
+    script.pass(100);
     script.close(1);
     for _ in 0..8 {
         script.pass(500);
@@ -136,6 +136,30 @@ fn the_pipeline_of_a_client_that_never_waited_finishes_beside_later_writes() {
         assert_eq!(script.reply(1, ":1;:1;:1;:1").last().unwrap(), "1 is closed");
         let counts = script.router.counts();
         assert_eq!((counts.cut_pipelines, counts.unknown_requests), (0, 0));
+    }
+}
+
+#[test]
+fn the_pipeline_of_a_client_that_was_getting_replies_finishes_beside_later_writes() {
+    for (silence_ms, cut_pipelines) in [(0, 0), (95, 0), (100, 1)] {
+        let mut script = Script::new();
+        script.connect(1);
+        script.send(1, &["INCR n"; 10].join(";"));
+        script.pass(1_000);
+        script.reply(1, ":1");
+        script.pass(silence_ms);
+        script.close(1);
+        let mut lines = arrive(&mut script, 2, "DEL m");
+        for _ in 0..4 {
+            lines.extend([script.pass(125), script.reply(1, ":1")].concat());
+        }
+        lines.extend(script.pass(100));
+        assert!(lines.contains(&"a < WRITE 2 1 1 DEL m".to_string()), "{lines:?}");
+        assert_eq!(script.router.counts().cut_pipelines, cut_pipelines);
+        if cut_pipelines == 0 {
+            assert_eq!(script.reply(1, ":1;:1;:1;:1;:1").last().unwrap(), "1 is closed");
+            assert_eq!(script.router.counts().unknown_requests, 0);
+        }
     }
 }
 

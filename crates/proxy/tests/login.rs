@@ -60,11 +60,21 @@ fn a_login_or_an_open_default_user_lifts_the_limits() {
 fn a_wrong_password_delays_nobody() {
     let mut script = Script::with_password();
     arrive(&mut script, 1, "AUTH shop wrong;INCR n");
-    script.pass(50);
+    script.pass(100);
     script.close(1);
     assert_eq!(arrive(&mut script, 2, "AUTH shop sesame;DEL n"), ["a < AUTH shop sesame", "a < STATE"]);
     let lines = accept_login(&mut script, 2);
     assert!(lines.ends_with(&["1 is closed".into(), "a < WRITE 1 1 1 DEL n".into()]), "{lines:?}");
+}
+
+#[test]
+fn a_write_behind_a_new_password_delays_nobody_and_is_executed() {
+    let mut script = Script::with_password();
+    arrive(&mut script, 1, "AUTH shop sesame;INCR n");
+    script.close(1);
+    arrive(&mut script, 2, "AUTH shop sesame;DEL m");
+    assert_eq!(accept_login(&mut script, 2), ["2 < +OK", "a < WRITE 1 1 1 DEL m"]);
+    assert_eq!(accept_login(&mut script, 1), ["1 < +OK", "a < WRITE 2 1 1 INCR n"]);
 }
 
 #[test]

@@ -18,9 +18,12 @@ use crate::{
     router::Shard,
 };
 
-/// A client that disconnects at least this long after a request is assumed to have timed out. A
-/// client that disconnects sooner never meant to wait.
-const CLIENT_TIMEOUT_MIN: Duration = Duration::from_millis(10);
+/// A client that disconnects sooner than this after a request never meant to wait for the reply.
+const WAIT_MIN: Duration = Duration::from_millis(10);
+
+/// A client that disconnects after this long without any reply has timed out. The age of its
+/// requests wouldn't tell, because a long pipeline has old requests even while replies are flowing.
+const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// Time for which an abandoned pipeline may keep later connections waiting.
 const ABANDONED_TIME_MAX: Duration = Duration::from_millis(500);
@@ -55,7 +58,7 @@ enum ArrivalState {
 #[derive(Debug)]
 pub(super) struct Hangup {
     closed: Stamp,
-    has_timed_out: bool,
+    wait: Wait,
     /// When the relay, already closed, became free to write.
     passed: Option<Stamp>,
     budget: Budget,
@@ -63,6 +66,17 @@ pub(super) struct Hangup {
     writes_end: Option<u64>,
     /// The shards in which the relay's barriers are up.
     shards: Vec<ShardId>,
+}
+
+/// How long a client had been waiting for replies when it closed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Wait {
+    /// The client didn't wait, so it won't retry.
+    None,
+    /// The client may retry, or it may rely on its pipeline to finish.
+    Brief,
+    /// The client knows that its writes may not have been executed.
+    TimedOut,
 }
 
 /// The status of the writes that a closed connection has left behind.
@@ -84,8 +98,8 @@ enum Budget {
     },
     /// The pipeline goes on until a later connection's write has to wait for it.
     UsedUp,
-    /// The pipeline finishes without barriers. Its client never waited for a reply, so it has no
-    /// retry that these writes could overwrite.
+    /// The pipeline finishes without barriers. Its client hasn't timed out, and so would never
+    /// learn that writes were dropped.
     Detached,
     /// Later connections have gone ahead, so no further write may be sent.
     Overtaken,
@@ -150,9 +164,14 @@ impl Arrival {
 impl Hangup {
     /// Records that the client has just closed its connection.
     pub(super) fn new(lanes: &Lanes, client: &Client, now: Duration) -> Hangup {
+        let replied_at = lanes.iter().map(Lane::progress_at).max().unwrap_or_default();
+        let queues = lanes.iter().map(|lane| (lane.queue(), lane.progress_at()));
+        let waits = queues
+            .chain([(client.inbox(), replied_at)])
+            .flat_map(|(queue, at)| queue.iter().map(move |request| Wait::of(request, at, now)));
         Hangup {
             closed: Stamp(now, Some(client.id())),
-            has_timed_out: lanes.requests(client).any(|request| has_timed_out(request, now)),
+            wait: waits.max().unwrap_or(Wait::None),
             passed: None,
             budget: Budget::Left { time: ABANDONED_TIME_MAX, counted_at: now },
             writes_end: None,
@@ -162,7 +181,7 @@ impl Hangup {
 
     /// Records a write that a shared pipeline still had when the client closed.
     pub(super) fn on_shared_write(&mut self, write: &PendingRequest) {
-        self.has_timed_out |= has_timed_out(write, self.closed.0);
+        self.wait = self.wait.max(Wait::of(write, write.received_at, self.closed.0));
     }
 
     /// Decides whether the client's writes may go on. If so, moves the barriers to their shards.
@@ -178,16 +197,19 @@ impl Hangup {
             || !env.router.logins.are_required
             || login.is_some_and(|login| env.router.logins.contains(login));
         self.budget.count_until(progress_at(lanes, client, env));
+        let must_finish = self.wait < Wait::TimedOut;
         if self.budget == Budget::UsedUp
             && is_authenticated
-            && !self.has_timed_out
+            && must_finish
             && env.router.detached_pipelines < DETACHED_MAX
         {
-            self.move_barriers(Vec::new(), false, env.router);
             self.budget = Budget::Detached;
             env.router.detached_pipelines += 1;
         }
-        if self.budget == Budget::Detached {
+        // A password that the proxy hasn't seen yet must delay nobody, but it may well be right.
+        let awaits_login = must_finish && !is_trusted && matches!(self.budget, Budget::Left { .. });
+        if self.budget == Budget::Detached || awaits_login {
+            self.move_barriers(Vec::new(), false, env.router);
             return AbandonedWrites::Pending;
         }
         let must_yield = !is_trusted || self.budget == Budget::UsedUp;
@@ -212,7 +234,7 @@ impl Hangup {
             self.passed.get_or_insert(Stamp(env.now, Some(client.id())));
         }
         let shards = writing.iter().map(|lane| lane.shard()).collect();
-        self.move_barriers(shards, self.has_timed_out && !must_yield, env.router);
+        self.move_barriers(shards, self.wait > Wait::None && !must_yield, env.router);
         if must_yield {
             for shard in &self.shards {
                 env.router.shard_mut(*shard).barriers.wake_at_next_writer(self.closed);
@@ -263,6 +285,19 @@ impl Hangup {
     }
 }
 
+impl Wait {
+    /// Judges a client by one of its requests, and by the time of the latest reply before it.
+    fn of(request: &PendingRequest, replied_at: Duration, closed_at: Duration) -> Wait {
+        if !request.wants_reply || closed_at < request.received_at + WAIT_MIN {
+            Wait::None
+        } else if closed_at < request.received_at.max(replied_at) + TIMEOUT_MIN {
+            Wait::Brief
+        } else {
+            Wait::TimedOut
+        }
+    }
+}
+
 impl Budget {
     fn count_until(&mut self, until: Duration) {
         if let Budget::Left { time, counted_at } = *self {
@@ -307,10 +342,6 @@ fn may_write_past_down_shard(lanes: &Lanes, client: &Client, router: &Router) ->
             || lanes.requests(client).any(may_move)
             || lanes.active().queue().first().is_some_and(is_fan_out_write))
         && router.shards().any(|shard| shard.is_down() && is_awaited(shard.id()))
-}
-
-fn has_timed_out(request: &PendingRequest, closed_at: Duration) -> bool {
-    request.wants_reply && request.received_at + CLIENT_TIMEOUT_MIN <= closed_at
 }
 
 fn is_write(request: &PendingRequest) -> bool {
