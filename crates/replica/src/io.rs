@@ -181,7 +181,7 @@ impl Read {
 /// unless the cluster clock has run slow in between.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RoundTime {
-    /// The leader's clock during the request's ReadIndex round.
+    /// The leader's clock when the request's ReadIndex round reached it, or 0 if that is unknown.
     pub clock: ClusterTime,
     /// The time from the request's arrival to the start of that round. It's long in an election.
     pub delay: Duration,

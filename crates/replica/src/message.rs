@@ -74,7 +74,8 @@ pub enum MessageKind {
     /// reads, or is empty.
     ReadIndex = 13,
     /// The response to a [`MessageKind::ReadIndex`]: `index` is the read index of the round
-    /// `entries[0].data`; `clock`. `context` has the uncommitted writes of the request's keys.
+    /// `entries[0].data`; `clock`; `origin_ms`. `context` has the uncommitted writes of the
+    /// request's keys.
     ReadIndexResponse = 14,
     /// A question about the receiver's clients, or the answer to such a question, in `context`. The
     /// server handles it, not the replica.
@@ -137,7 +138,8 @@ pub struct Message {
     /// The sender's own clock, in Unix milliseconds. With a read index, the cluster clock instead.
     pub clock: ClusterTime,
     /// In a heartbeat or vote request, the sender's uptime in milliseconds. The response echoes it,
-    /// which bounds the age of the response's `clock`.
+    /// which bounds the age of the response's `clock`. With a read index, the cluster clock when
+    /// the request arrived, or 0 if that is unknown.
     pub origin_ms: u64,
     /// In a response to a heartbeat: the sender has clients that wait for other clients' writes, so
     /// it must hear of each commit at once.

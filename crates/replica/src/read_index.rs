@@ -75,16 +75,15 @@ impl ReadIndex {
         self.pending_writes.add_forwarded(proposal.from, keys, next_index(raft));
     }
 
-    /// Takes note of the pending writes in a leader's response, before raft-rs ends the round.
+    /// Takes note of the time and the pending writes in a leader's response, before raft-rs ends
+    /// the round.
     pub(crate) fn on_read_index_response(&mut self, response: &Message) {
         let decode = |&[a, b, c, d, index @ ..]: &[u8; 12]| {
             (KeyHash::from_le_bytes([a, b, c, d]), Index(u64::from_le_bytes(index)))
         };
-        if let Some(round) = response.entries.first()
-            && !response.context.is_empty()
-        {
+        if let Some(round) = response.entries.first() {
             let writes = response.context.as_chunks().0.iter().take(ASKED_KEYS_MAX).map(decode).collect();
-            self.reads.on_leaders_writes(&round.data, &writes);
+            self.reads.on_reached(&round.data, ClusterTime(response.origin_ms), &writes);
         }
     }
 
@@ -135,7 +134,7 @@ impl ReadIndex {
 
     /// Starts a round for all waiting reads and requests. `id` becomes the round's name, and must
     /// be new, so that an answer to an earlier round never counts for this one.
-    pub(crate) fn start_round(&mut self, id: CallId, raft: &mut Raft, now: u64) {
+    pub(crate) fn start_round(&mut self, id: CallId, clock: ClusterTime, raft: &mut Raft, now: u64) {
         let round = Bytes::from([id.node.0.to_le_bytes(), id.nonce.to_le_bytes()].concat());
         let single = self.reads.is_single();
         raft.read_index(round.to_vec());
@@ -145,22 +144,15 @@ impl ReadIndex {
             request.context = encode_keys(self.reads.waiting_keys().take(ASKED_KEYS_MAX));
         }
         self.quorum.on_asked(round.clone(), single, &mut raft.raft.msgs);
-        self.reads.start_round(round, now);
+        self.reads.start_round(round, clock, now);
     }
 
     /// Ends a round: a majority has confirmed this leader, or the leader has answered this
     /// follower. The round's reads now wait until `index` is applied. Returns the responses to
     /// members whose requests shared the round.
-    pub(crate) fn on_confirmed(
-        &mut self,
-        round: &[u8],
-        index: Index,
-        clock: ClusterTime,
-        raft: &Raft,
-        now: u64,
-    ) -> Vec<Message> {
+    pub(crate) fn on_confirmed(&mut self, round: &[u8], index: Index, raft: &Raft, now: u64) -> Vec<Message> {
         self.quorum.on_confirmed(round);
-        let requests = self.reads.on_confirmed(round, index, clock, now);
+        let requests = self.reads.on_confirmed(round, index, now);
         if !leads(raft) {
             return Vec::new(); // The members ask the next leader.
         }
@@ -176,13 +168,14 @@ impl ReadIndex {
     pub(crate) fn on_read_index_request(
         &mut self,
         message: Message,
+        clock: ClusterTime,
         raft: &Raft,
         notifier: &mut CommitNotifier,
     ) -> Vec<Message> {
         let writes = self.writes_for(&message, raft, notifier);
         let Message { from, term, entries, .. } = message;
         let Some(entry) = entries.into_iter().next() else { return Vec::new() };
-        let request = ReadIndexRequest { from, round: entry.data, writes };
+        let request = ReadIndexRequest { from, round: entry.data, writes, arrived_at: clock };
         let both = [raft.raft.id, from.0].into_iter().collect();
         let confirmed = term.0 == raft.raft.term && raft.raft.prs().has_quorum(&both);
         let learns = raft.raft.prs().conf().learners().contains(&from.0);
@@ -231,7 +224,7 @@ fn decode_keys(context: &[u8]) -> impl Iterator<Item = KeyHash> {
 }
 
 fn answer(request: ReadIndexRequest, index: Index, raft: &Raft) -> Message {
-    convert::message_from_raft(eraftpb::Message {
+    let response = convert::message_from_raft(eraftpb::Message {
         msg_type: eraftpb::MessageType::MsgReadIndexResp,
         from: raft.raft.id,
         to: request.from.0,
@@ -240,5 +233,6 @@ fn answer(request: ReadIndexRequest, index: Index, raft: &Raft) -> Message {
         context: request.writes,
         entries: vec![eraftpb::Entry { data: request.round, ..eraftpb::Entry::default() }].into(),
         ..eraftpb::Message::default()
-    })
+    });
+    Message { origin_ms: request.arrived_at.0, ..response }
 }

@@ -1,7 +1,7 @@
 //! Linearizable reads (ReadIndex) as transcripts. See [`script`] for the notation.
 
-use pontoon_kv::{Entry, NodeId};
-use pontoon_replica::{Input, Message, MessageKind, Output, Request, Role, Ticket};
+use pontoon_kv::{Entry, NodeId, Term};
+use pontoon_replica::{Answer, Input, Message, MessageKind, Output, Request, Role, Ticket};
 
 use crate::script::{NOTHING, Script, command, config, message};
 
@@ -148,6 +148,44 @@ fn additional_rounds_are_paced_and_bounded() {
         }
         assert_eq!(asked, rounds);
     }
+}
+
+/// Steps an input, and returns the clock in the read index that a client then gets.
+fn clock_of_round(script: &mut Script, input: Input) -> u64 {
+    script.replica.step(input);
+    let answers = script.replica.outputs().into_iter().flat_map(|output| match output {
+        Output::Answer(answers) => answers,
+        _ => Vec::new(),
+    });
+    match &answers.collect::<Vec<_>>()[..] {
+        [(_, Answer::ReadIndex { time, .. })] => time.clock.0,
+        others => panic!("{others:?}"),
+    }
+}
+
+#[test]
+fn a_slow_round_reports_when_it_reached_the_leader() {
+    let mut leader = Script::leader(5);
+    let mut follower = Script::follower_among(config(), 5);
+    let reached_at = leader.replica.read_time().0;
+    follower.request(1, Request::ReadIndex);
+    let request = follower.latest(MessageKind::ReadIndex);
+    let (from, to) = (NodeId(2), NodeId(1));
+    leader.request(1, Request::ReadIndex);
+    let context = leader.latest(MessageKind::Heartbeat).context;
+    leader.step(Input::Message(Message { from, to, term: Term(leader.term()), ..request.clone() }));
+    leader.wait(20);
+
+    leader.confirm(2, 'a');
+    let last = Message { context, ..message(MessageKind::HeartbeatResponse, 3, leader.term()) };
+    assert_eq!(clock_of_round(&mut leader, Input::Message(last)), reached_at);
+
+    leader.confirm(2, 'b');
+    leader.confirm(3, 'b');
+    let (term, index) = (request.term, follower.replica.status().commit);
+    let response = Message { from, to, term, index, ..leader.latest(MessageKind::ReadIndexResponse) };
+    assert!(response.clock.0 > reached_at);
+    assert_eq!(clock_of_round(&mut follower, Input::Message(response)), reached_at);
 }
 
 #[test]

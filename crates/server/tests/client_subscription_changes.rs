@@ -155,6 +155,16 @@ async fn a_delayed_subscription_gets_the_messages_since_it_was_sent() {
 }
 
 #[tokio::test]
+async fn a_subscription_gets_the_messages_that_passed_it_at_the_leader() {
+    let mut scene = Scene::direct().await;
+    let reads = scene.send(&["SUBSCRIBE a"]).await;
+    (100..=103).for_each(|index| scene.publish(index, &["a"]));
+    let time = RoundTime { clock: ClusterTime(10 * 101), delay: Duration::ZERO };
+    scene.answer_without_log(reads, [Answer::ReadIndex { index: Index(103), time, slots: SlotRange::ALL }]);
+    scene.expect(&["subscribe a :1", "message a 102", "message a 103"]).await;
+}
+
+#[tokio::test]
 async fn a_replay_repeats_no_message_of_an_earlier_subscription() {
     let mut scene = Scene::direct().await;
     scene.publish(100, &[]);

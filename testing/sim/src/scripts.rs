@@ -50,6 +50,8 @@ pub enum Script {
     ClockReset,
     /// A proxy quickly leaves a cut-off leader, and a subscription misses no message meanwhile
     DelayedSubscription,
+    /// At any moment of a failover, a subscription gets a message that reaches the leader after it
+    DelayedSubscriptionRaces,
     /// Exactly the subscribers that miss keyspace notifications lose their proxy connections
     DroppedEvents,
     /// A request in an expired session is refused
@@ -117,7 +119,7 @@ impl Script {
         setup.config.member_check_ticks = 4;
         setup.config.limits.session_ttl_ms = 5_000;
         match self {
-            Script::ArrivalOrder | Script::DelayedSubscription => {
+            Script::ArrivalOrder | Script::DelayedSubscription | Script::DelayedSubscriptionRaces => {
                 setup.scheduling_us_max = MS;
                 setup.steady_proxy_links = true;
                 if self == Script::ArrivalOrder {
@@ -161,6 +163,7 @@ impl Script {
             Script::ClockRepair => clocks::clock_repair(world, leader),
             Script::ClockReset => clocks::clock_reset(world, leader),
             Script::DelayedSubscription => arrival_order::delayed_subscription(world, leader),
+            Script::DelayedSubscriptionRaces => arrival_order::subscription_races(world, leader),
             Script::DroppedEvents => complete_results::dropped_events(world, leader),
             Script::ExpiredStaysExpired => sessions::expired_stays_expired(world, leader),
             Script::ExpiringKeys => complete_results::expiring_keys(world, leader),

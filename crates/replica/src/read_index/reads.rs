@@ -50,6 +50,8 @@ pub(crate) struct ReadIndexRequest {
     pub(crate) round: Bytes,
     /// The pending writes of the keys that the member reads, encoded for the response.
     pub(crate) writes: Bytes,
+    /// The cluster clock when the request arrived.
+    pub(crate) arrived_at: ClusterTime,
 }
 
 /// A read that asks only for its read index.
@@ -62,6 +64,8 @@ struct Round {
     name: Bytes,
     asked_at: u64,
     asked_us: u64,
+    /// The leader's clock when the round reached it. A new leader may answer much later.
+    reached_at: ClusterTime,
     reads: Vec<Read>,
     requests: Vec<ReadIndexRequest>,
 }
@@ -130,9 +134,14 @@ impl Reads {
         self.waiting.iter().filter(|read| read.follows_writes).flat_map(|read| key_hashes(&read.command))
     }
 
-    /// Makes a round's reads wait for the writes that the leader had when the round reached it.
-    pub(super) fn on_leaders_writes(&mut self, name: &[u8], writes: &BTreeMap<KeyHash, Index>) {
-        let Some(round) = self.rounds.iter().find(|round| round.name == name) else { return };
+    /// Records when a round reached the leader, and makes its reads wait for the writes that the
+    /// leader had then.
+    pub(super) fn on_reached(&mut self, name: &[u8], at: ClusterTime, writes: &BTreeMap<KeyHash, Index>) {
+        let Some(round) = self.rounds.iter_mut().find(|round| round.name == name) else { return };
+        round.reached_at = at;
+        if writes.is_empty() {
+            return;
+        }
         for read in round.reads.iter().filter(|read| read.follows_writes) {
             if let Some(index) = key_hashes(&read.command).filter_map(|key| writes.get(&key)).max() {
                 let awaited = self.awaited.entry(read.ticket).or_default();
@@ -197,22 +206,17 @@ impl Reads {
         self.rounds.is_empty() && self.waiting.len() + self.requests.len() == 1
     }
 
-    /// Moves all waiting reads and requests into a round.
-    pub(crate) fn start_round(&mut self, name: Bytes, now: u64) {
+    /// Moves all waiting reads and requests into a round. `clock` counts only on a leader.
+    pub(crate) fn start_round(&mut self, name: Bytes, clock: ClusterTime, now: u64) {
         let reads = std::mem::take(&mut self.waiting);
         let requests = std::mem::take(&mut self.requests);
-        self.rounds.push_back(Round { name, asked_at: now, asked_us: self.uptime_us, reads, requests });
+        let asked_us = self.uptime_us;
+        self.rounds.push_back(Round { name, asked_at: now, asked_us, reached_at: clock, reads, requests });
     }
 
     /// Ends a round. Its reads now wait until `index` is applied. Returns the other members'
-    /// requests that shared the round. `clock` is the leader's, from after the round's start.
-    pub(crate) fn on_confirmed(
-        &mut self,
-        name: &[u8],
-        index: Index,
-        clock: ClusterTime,
-        now: u64,
-    ) -> Vec<ReadIndexRequest> {
+    /// requests that shared the round.
+    pub(crate) fn on_confirmed(&mut self, name: &[u8], index: Index, now: u64) -> Vec<ReadIndexRequest> {
         let Some(at) = self.rounds.iter().position(|round| round.name == name) else {
             return Vec::new();
         };
@@ -224,7 +228,7 @@ impl Reads {
             for read in &round.reads {
                 if let Some(own) = self.index_only.get_mut(&read.ticket) {
                     let delay = Duration::from_micros(round.asked_us.saturating_sub(own.arrived_us));
-                    own.time = RoundTime { clock, delay };
+                    own.time = RoundTime { clock: round.reached_at, delay };
                 }
             }
         }
@@ -373,7 +377,12 @@ mod tests {
     }
 
     fn request(round: &'static str) -> ReadIndexRequest {
-        ReadIndexRequest { from: NodeId(2), round: round.into(), writes: Bytes::new() }
+        ReadIndexRequest {
+            from: NodeId(2),
+            round: round.into(),
+            writes: Bytes::new(),
+            arrived_at: ClusterTime(0),
+        }
     }
 
     #[test]
@@ -381,9 +390,9 @@ mod tests {
         let mut reads = Reads::default();
         read(&mut reads, 1);
         reads.push_request(request("asked before"));
-        reads.start_round("first".into(), 0);
+        reads.start_round("first".into(), ClusterTime(0), 0);
         reads.push_request(request("asked after"));
-        let answered = reads.on_confirmed(b"first", Index(7), ClusterTime(0), 0);
+        let answered = reads.on_confirmed(b"first", Index(7), 0);
         let names: Vec<_> = answered.iter().map(|request| &request.round[..]).collect();
         assert_eq!(names, [b"asked before"], "a round proves nothing for later requests");
         assert_eq!(reads.take_ready(Index(7)).len(), 1);
@@ -398,9 +407,9 @@ mod tests {
         let mut reads = Reads::default();
         recent(&mut reads, 5);
         assert!(reads.wants_round(), "a restarted server may be behind its earlier replies");
-        reads.start_round("round".into(), 0);
+        reads.start_round("round".into(), ClusterTime(0), 0);
         reads.on_clock(999_999);
-        reads.on_confirmed(b"round", Index(7), ClusterTime(0), 0);
+        reads.on_confirmed(b"round", Index(7), 0);
         recent(&mut reads, 5);
         recent(&mut reads, 8);
         assert!(!reads.wants_round());
@@ -415,8 +424,8 @@ mod tests {
     fn pending_read_index_requests_are_bounded() {
         let mut reads = Reads::default();
         (0..1_000).for_each(|_| reads.push_request(request("again")));
-        reads.start_round("round".into(), 0);
-        assert_eq!(reads.on_confirmed(b"round", Index(1), ClusterTime(0), 0).len(), 256);
+        reads.start_round("round".into(), ClusterTime(0), 0);
+        assert_eq!(reads.on_confirmed(b"round", Index(1), 0).len(), 256);
     }
 
     #[test]
@@ -444,12 +453,12 @@ mod tests {
         for now in 0..100 {
             reads.on_tick(now);
             if rounds > 0 && now - started == 14 {
-                reads.on_confirmed(&[rounds], Index(1), ClusterTime(0), now);
+                reads.on_confirmed(&[rounds], Index(1), now);
             }
             if reads.wants_round() {
                 started = now;
                 rounds += 1;
-                reads.start_round(vec![rounds].into(), now);
+                reads.start_round(vec![rounds].into(), ClusterTime(0), now);
             }
         }
         assert_eq!(rounds, 2);
@@ -462,14 +471,14 @@ mod tests {
         for name in ["first", "second"] {
             read(&mut reads, 1);
             assert!(reads.wants_round());
-            reads.start_round(name.into(), 0);
+            reads.start_round(name.into(), ClusterTime(0), 0);
         }
         read(&mut reads, 3);
         read(&mut reads, 4);
         assert!(!reads.wants_round());
-        reads.on_confirmed(b"first", Index(1), ClusterTime(0), 0);
-        reads.start_round("third".into(), 0);
-        reads.on_confirmed(b"third", Index(1), ClusterTime(0), 0);
+        reads.on_confirmed(b"first", Index(1), 0);
+        reads.start_round("third".into(), ClusterTime(0), 0);
+        reads.on_confirmed(b"third", Index(1), 0);
         assert_eq!(reads.take_ready(Index(1)).len(), 3);
     }
 }

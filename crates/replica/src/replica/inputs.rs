@@ -158,8 +158,13 @@ impl Replica {
             MessageKind::ProposalsDropped => return self.requests.on_dropped(message.index),
             // A follower asks for a read index.
             MessageKind::ReadIndex => {
-                let answer =
-                    self.read_index.on_read_index_request(message, &self.raft, &mut self.commit_notifier);
+                let clock = self.clock.now();
+                let answer = self.read_index.on_read_index_request(
+                    message,
+                    clock,
+                    &self.raft,
+                    &mut self.commit_notifier,
+                );
                 return self.send_read_indexes(answer);
             }
             MessageKind::ReadIndexResponse => {

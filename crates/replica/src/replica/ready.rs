@@ -72,9 +72,8 @@ impl Replica {
             }
         }
         for state in ready.take_read_states() {
-            let (index, clock) = (Index(state.index), self.read_time());
             let answers =
-                self.read_index.on_confirmed(&state.request_ctx, index, clock, &self.raft, self.now);
+                self.read_index.on_confirmed(&state.request_ctx, Index(state.index), &self.raft, self.now);
             self.send_read_indexes(answers);
         }
         let committed: Vec<_> =
@@ -205,7 +204,7 @@ impl Replica {
     pub(super) fn start_read_round(&mut self) {
         if self.read_index.wants_round(&self.raft) {
             let id = self.requests.call_id();
-            self.read_index.start_round(id, &mut self.raft, self.now);
+            self.read_index.start_round(id, self.clock.now(), &mut self.raft, self.now);
         }
     }
 

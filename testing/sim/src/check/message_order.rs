@@ -3,7 +3,7 @@
 //! and every message that is published after the confirmation.
 //!
 //! A delayed subscription begins by the cluster clock, which random runs slow down. So only
-//! [a script](crate::scripts::Script::DelayedSubscription) checks where it begins.
+//! [scripts](crate::scripts::Script::DelayedSubscription) check where it begins.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! Requests take effect in their order of arrival, although nobody waits for the earlier reply.
 
+use std::collections::BTreeMap;
+
 use pontoon_kv::Reply;
 use pontoon_proxy::Settings;
 use pontoon_replica::{Answer, Sender};
@@ -45,12 +47,7 @@ pub(super) fn reads(world: &mut World, leader: Server) -> Result<(), Violation> 
 
 /// A proxy's leader is cut off. A client subscribes, and then others publish through a follower.
 pub(super) fn delayed_subscription(world: &mut World, leader: Server) -> Result<(), Violation> {
-    let addresses = world.servers().map(|server| world.address_of(server)).collect();
-    world.add_proxy(addresses, Some(Settings::REQUEST_TIMEOUT));
-    world.spread_over_zones(leader, 5 * MS);
-    world.run_for(2 * SECOND)?;
-    ensure!(world.route_of_proxy() == Some(leader), "the script continues", "the proxy uses a follower");
-    let (client, follower) = (world.add_manual_client(), next(world, leader));
+    let (client, follower) = (client_in_zone_of(world, leader, 5 * MS)?, next(world, leader));
     world.send_request_of(client, "SUBSCRIBE known");
     world.run_for(200 * MS)?;
     let old = send(world, follower, 1, "PUBLISH new old");
@@ -71,6 +68,54 @@ pub(super) fn delayed_subscription(world: &mut World, leader: Server) -> Result<
     answer(world, last)?;
     world.run_for(200 * MS)?;
 
+    let mut messages = messages_of(world, client);
+    messages.sort_by_key(|message| message.starts_with("new"));
+    let is_complete = messages == ["known 1", "new 1", "new 2", "new 3"];
+    ensure!(is_complete, "a subscriber gets each message since its request once", "it gets {messages:?}");
+    world.connect();
+    Ok(())
+}
+
+/// Throughout a failover, a client keeps subscribing, and each channel gets a message a little
+/// later than the subscription would need to reach the new leader through a follower.
+pub(super) fn subscription_races(world: &mut World, leader: Server) -> Result<(), Violation> {
+    const ZONE_US: u64 = 20 * MS;
+    let client = client_in_zone_of(world, leader, ZONE_US)?;
+    let survivors: Vec<Server> = world.servers().filter(|server| *server != leader).collect();
+    world.partition(&[leader]);
+    let mut published = BTreeMap::new();
+    for channel in 0..40 {
+        world.send_request_of(client, &format!("SUBSCRIBE {channel}"));
+        world.run_for(5 * ZONE_US / 2)?;
+        for server in &survivors {
+            let message = format!("{channel} {server}");
+            published.insert(message.clone(), send(world, *server, 1, &format!("PUBLISH {message}")));
+        }
+    }
+    for number in published.values() {
+        answer(world, *number)?;
+    }
+    world.run_for(2 * SECOND)?;
+    for message in messages_of(world, client) {
+        ensure!(published.remove(&message).is_some(), "a subscriber gets no message twice", "{message}");
+    }
+    ensure!(published.is_empty(), "a subscriber gets each message since its request", "not {published:?}");
+    world.connect();
+    Ok(())
+}
+
+/// Gives each server its own zone, and returns a client of a proxy next to the leader.
+fn client_in_zone_of(world: &mut World, leader: Server, zone_us: u64) -> Result<usize, Violation> {
+    let addresses = world.servers().map(|server| world.address_of(server)).collect();
+    world.add_proxy(addresses, Some(Settings::REQUEST_TIMEOUT));
+    world.spread_over_zones(leader, zone_us);
+    world.run_for(2 * SECOND)?;
+    ensure!(world.route_of_proxy() == Some(leader), "the script continues", "the proxy uses a follower");
+    Ok(world.add_manual_client())
+}
+
+/// Takes a subscriber's messages, each as its channel and text.
+fn messages_of(world: &mut World, client: usize) -> Vec<String> {
     let mut messages = Vec::new();
     while let Some(reply) = world.take_reply_of(client) {
         if let Reply::Array(parts) = reply
@@ -79,11 +124,7 @@ pub(super) fn delayed_subscription(world: &mut World, leader: Server) -> Result<
             messages.push(format!("{} {}", channel.escape_ascii(), text.escape_ascii()));
         }
     }
-    messages.sort_by_key(|message| message.starts_with("new"));
-    let is_complete = messages == ["known 1", "new 1", "new 2", "new 3"];
-    ensure!(is_complete, "a subscriber gets each message since its request once", "it gets {messages:?}");
-    world.connect();
-    Ok(())
+    messages
 }
 
 fn send(world: &mut World, server: Server, connection: u32, command: &str) -> u64 {

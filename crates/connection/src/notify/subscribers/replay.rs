@@ -2,9 +2,9 @@
 //!
 //! A subscription begins at its read index, which an election can delay past messages that the
 //! client has caused since. The server works out the cluster time of the request, and replays the
-//! later entries' messages from the backlog. That time errs on the late side by up to a network
-//! round trip, so it admits no message that had already been acknowledged, unless the cluster clock
-//! has run slow in between.
+//! later entries' messages from the backlog. That time errs on the late side by the request's
+//! travel time to the leader, so it admits no message that had already been acknowledged, unless
+//! the cluster clock has run slow in between.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -23,8 +23,8 @@ use pontoon_replica::RoundTime;
 use super::{COMPARED_MIN, Delivery, Subscribers, may_get_key_events};
 use crate::protocol::Position;
 
-/// A subscription that has waited for less than this begins at its read index, which doesn't depend
-/// on any clock.
+/// A subscription that has waited for less than this begins when its round reached the leader,
+/// which doesn't depend on the speed of any clock.
 pub const REPLAY_DELAY_MIN: Duration = Duration::from_millis(5);
 
 /// Only the newest messages up to this size are replayed, because each subscriber gets a copy.
@@ -56,10 +56,11 @@ impl Subscribers {
     /// `None` if it needs no replay.
     pub(super) fn position_of_request(&self, time: RoundTime, age: Duration) -> Option<Position> {
         let delay = time.delay.saturating_add(age);
-        if delay < REPLAY_DELAY_MIN || planted(Mutant::ReplaySkipsMessages) {
+        let delay_ms = if delay < REPLAY_DELAY_MIN { 0 } else { delay.as_millis().try_into().ok()? };
+        let sent_at = ClusterTime(time.clock.0.saturating_sub(delay_ms));
+        if sent_at == ClusterTime(0) || planted(Mutant::ReplaySkipsMessages) {
             return None;
         }
-        let sent_at = ClusterTime(time.clock.0.checked_sub(delay.as_millis().try_into().ok()?)?);
         let times = &self.entry_times.lock().0;
         let (_, first) = times.get(times.partition_point(|(clock, _)| *clock <= sent_at))?;
         Some(Position::start_of(*first))
