@@ -125,16 +125,15 @@ def test_celery_get_in_failovers(layout, fault):
 @pytest.mark.nightly
 @pytest.mark.tools("express")
 @pytest.mark.parametrize("proxies", [1, 2])
-def test_express_session(new_cluster, proxies):
+def test_express_session(new_cluster, monkeypatch, proxies):
     """A redirect reaches another application server while the first one is still storing the login."""
-    # On a small machine, the write's thread could wait for a CPU while another thread takes the read.
-    cluster = new_cluster("--fault-fsync-delay-ms", 2, "--network-threads", 1)
+    # The other tests run more network threads than a small machine has CPUs for.
+    monkeypatch.delenv("PONTOON_NETWORK_THREADS")
+    cluster = new_cluster("--fault-fsync-delay-ms", 2)
     cluster.bootstrap()
-    first = cluster.start_proxy()
+    cluster.start_proxy()
     other = cluster.port + 10 * (proxies - 1)
     if proxies == 2:
-        # Likewise, if this proxy had to wait for a CPU, the read would reach the cluster first.
-        os.sched_setscheduler(first.pid, os.SCHED_FIFO, os.sched_param(1))
         cluster.spawn("other", [cluster.binary, "proxy", "--servers", cluster.addresses(), "--listen", f"127.0.0.1:{other}"])
         eventually(lambda: Connection(other).call("GET", "ready"))
     run_client("express", "express_session.js", cluster.port, other)

@@ -16,7 +16,8 @@ pub use mapped::MappedFile;
 use nix::sys::time::TimeSpec;
 pub use system::{
     ThreadClock, allocated_bytes, boot_id, disk_written_bytes, evict_from_page_cache, limit_unacknowledged,
-    limit_unsent, open_files, peak_resident_bytes, resident_bytes, return_large_blocks, thread_sleeps,
+    limit_unsent, open_files, peak_resident_bytes, resident_bytes, return_large_blocks, shorten_time_slice,
+    thread_sleeps,
 };
 
 /// Returns the machine's physical memory, in bytes.

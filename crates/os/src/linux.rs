@@ -1,6 +1,6 @@
 //! The Linux implementation: statistics from `/proc`, and kernel and glibc tuning.
 
-use std::{fs, io, os::fd::AsFd, path::Path, time::Duration};
+use std::{fs, io, mem::MaybeUninit, os::fd::AsFd, path::Path, time::Duration};
 
 use nix::{
     fcntl::{PosixFadviseAdvice, posix_fadvise},
@@ -13,6 +13,9 @@ use nix::{
 use socket2::SockRef;
 
 pub(crate) const UPTIME_CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
+
+/// The shortest time slice that `sched_setattr` grants.
+const TIME_SLICE_NS_MIN: u64 = 100_000;
 
 /// The CPU clock of one thread, which any thread of the process can read.
 #[derive(Debug, Clone, Copy)]
@@ -111,6 +114,32 @@ pub fn return_large_blocks(bytes: usize) {
     let _ = prctl::set_thp_disable(true);
 }
 
+/// Asks for the shortest time slice, with which the calling thread runs as soon as it's woken,
+/// instead of waiting for another thread's slice to end. Its share of the CPU stays the same.
+///
+/// Linux ignores this before 6.12, and a scheduling policy that the operator has chosen is kept.
+pub fn shorten_time_slice() {
+    let is_normal = |own: &libc::sched_attr| own.sched_policy == libc::SCHED_OTHER.cast_unsigned();
+    if let Some(own) = scheduling().filter(is_normal) {
+        let attributes = libc::sched_attr { sched_runtime: TIME_SLICE_NS_MIN, ..own };
+        #[expect(unsafe_code, reason = "the kernel only reads the attributes, which state their size")]
+        unsafe {
+            libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0);
+        }
+    }
+}
+
+/// Returns the calling thread's scheduling attributes, unless a sandbox hides them.
+fn scheduling() -> Option<libc::sched_attr> {
+    let mut attributes = MaybeUninit::<libc::sched_attr>::zeroed();
+    let bytes = size_of_val(&attributes);
+    #[expect(unsafe_code, reason = "the kernel writes at most this size, and all fields are integers")]
+    unsafe {
+        let code = libc::syscall(libc::SYS_sched_getattr, 0, attributes.as_mut_ptr(), bytes, 0);
+        (code == 0).then(|| attributes.assume_init())
+    }
+}
+
 pub(crate) fn memory_limit_bytes() -> Option<u64> {
     group_limit_bytes(Path::new("/sys/fs/cgroup"), &fs::read_to_string("/proc/self/cgroup").ok()?)
 }
@@ -162,6 +191,18 @@ mod tests {
     fn transparent_huge_pages_are_turned_off() {
         return_large_blocks(1 << 20);
         assert_eq!(prctl::get_thp_disable(), Ok(true));
+    }
+
+    #[test]
+    fn a_short_time_slice_leaves_the_priority_alone() {
+        let Some(before) = scheduling() else { return };
+        shorten_time_slice();
+        let after = scheduling().expect("it has worked before");
+        assert_eq!((after.sched_policy, after.sched_nice), (before.sched_policy, before.sched_nice));
+        // Older kernels report no slice.
+        if before.sched_runtime > 0 && before.sched_policy == libc::SCHED_OTHER.cast_unsigned() {
+            assert_eq!(after.sched_runtime, TIME_SLICE_NS_MIN);
+        }
     }
 
     #[test]

@@ -60,6 +60,8 @@ pub fn evict_from_page_cache(_: &fs::File) {}
 
 pub fn return_large_blocks(_: usize) {}
 
+pub fn shorten_time_slice() {}
+
 pub(crate) fn memory_limit_bytes() -> Option<u64> {
     None
 }

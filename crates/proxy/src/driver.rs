@@ -167,6 +167,9 @@ impl Proxy {
         settings: Settings,
         stop: impl Future<Output = ()>,
     ) -> io::Result<()> {
+        // A write takes its place in the order of arrival only once it has been forwarded. While
+        // this thread waits for its application's CPU, a read can pass through another proxy.
+        pontoon_os::shorten_time_slice();
         Proxy::run_at(&listener.location(), || listener.register(), admin, settings, stop).map(drop)
     }
 
