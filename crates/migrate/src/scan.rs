@@ -140,10 +140,15 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     if !unsupported.is_empty() {
         progress.println(&format!("warning: {unsupported}"));
     }
-    if Evidence::read(&mut scanner.reader, filter)?.shows_writes_since(&before) {
-        let text =
-            "may have received writes during the scan, so the copy may be incomplete: stop all writers";
-        scanner.lose(Loss::Writes, format_args!("{source} {text}"));
+    let doubt = match Evidence::read(&mut scanner.reader, filter)?.shows_writes_since(&before) {
+        Some(false) => None,
+        Some(true) => Some("may have received writes during the scan, so the copy may be incomplete"),
+        None => {
+            Some("doesn't show COMMAND or INFO commandstats, so writes during the scan can't be ruled out")
+        }
+    };
+    if let Some(doubt) = doubt {
+        scanner.lose(Loss::Writes, format_args!("{source} {doubt}: stop all writers"));
     }
     commands.out.flush().map_err(cannot_write)?;
     Ok(scanner.losses)

@@ -106,7 +106,7 @@ fn a_live_import_creates_filters_with_the_defaults_of_the_source() {
         (Some("bf-error-rate 0.000000 bf-expansion-factor 0"), 0, 500, 2),
     ] {
         let url = imitate_source("INITIAL_SIZE 500 error_rate 0.001", settings, failures, commands(STREAM));
-        let importer = Importer::following(&cluster, &url, &["--accept-loss", "bloom"]);
+        let importer = Importer::following(&cluster, &url, &["--accept-loss", "bloom,notifications"]);
         wait_until("the importer warns", || importer.text().contains("warning: BF.INSERT \"full\""));
         importer.finish(&cluster);
         run(

@@ -175,6 +175,21 @@ fn a_pause_is_no_cutover_while_sentinel_watches() {
 }
 
 #[test]
+fn a_missing_permission_does_not_hide_a_pause() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, redis) = (start_cluster(), &mut source.connect());
+    let importer = Importer::following(&cluster, &source.url(), &[]);
+    run(redis, "CLIENT SETNAME sentinel-0123abcd-cmd; CLIENT PAUSE 600000 WRITE");
+    for (rules, advice) in [("-client|list", "run CLIENT UNPAUSE"), ("+client|list -pfcount", "+pfcount")] {
+        run(redis, &format!("ACL SETUSER default {rules}"));
+        finish(&cluster, &["--writers-stopped"]).expect(1, &["still open"]);
+        assert!(importer.text().contains(advice), "{}", importer.text());
+    }
+    run(redis, "CLIENT UNPAUSE; ACL SETUSER default -client|list +pfcount");
+    importer.finish(&cluster);
+}
+
+#[test]
 fn a_fence_stops_all_writers_of_the_imported_databases_and_no_others() {
     let Some(source) = Program::Redis88.start(None) else { return };
     let (cluster, admin, url) = (start_cluster(), &mut source.connect(), source.url());

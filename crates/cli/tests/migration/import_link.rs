@@ -125,7 +125,10 @@ const IN_REDIS_8: &str = "SET w 1 IFNE 2; DELEX w IFEQ 1; SET w 1 IFDNE 00000000
 fn follows_all_commands(program: Program, own: &[&str]) {
     let Some(source) = program.start(None) else { return };
     let (cluster, connection) = (start_cluster(), &mut source.connect());
-    run(connection, "SET flushed 1; ACL SETUSER mover on >secret +psync +replconf +ping +info");
+    run(
+        connection,
+        "SET flushed 1; ACL SETUSER mover on >secret +psync +replconf +ping +info +config|get +client|list",
+    );
     let importer = Importer::following(&cluster, &source.url().replace("//", "//mover:secret@"), &[]);
     // Until Redis has noticed the end of its snapshot, `FLUSHALL` would close the link.
     run(connection, "INCR flushed");

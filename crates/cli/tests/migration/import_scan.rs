@@ -105,7 +105,8 @@ fn users_that_cannot_be_read_stop_the_import_before_it_writes() {
     let url = &url("mover:secret@", &source);
     scan(&target, url, &[]).expect(1, &["wrote nothing", "+acl|list", "--data-only"]);
     expect(&target, &[("DBSIZE", "0")]);
-    scan(&target, url, &["--data-only"])
+    scan(&target, url, &["--data-only"]).expect(1, &["+config|get", "--accept-loss timers,notifications"]);
+    scan(&target, url, &["--data-only", "--accept-loss=timers,notifications"])
         .expect(0, &["Users, most settings and cached scripts aren't imported"]);
     expect(&target, &[("GET key", "1"), ("ACL USERS", "default")]);
 }

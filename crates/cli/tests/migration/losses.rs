@@ -1,19 +1,22 @@
 //! A loss that an import detects stops it, unless `--accept-loss` names it.
 
-use std::{fs, thread};
+use std::{fs, net::TcpListener, thread};
+
+use pontoon_resp::Reply;
 
 use super::{
     data::run,
     import_files::{expect, words},
     import_link::Importer,
+    modules::disguise,
     pontoon,
     server::Program,
     start_cluster,
 };
-use crate::support::{Cluster, Connection, wait_until};
+use crate::support::{Cluster, Connection, Ended, wait_until};
 
 /// Asserts that the check and the import both stop, and both go on once the loss is accepted.
-fn needs_consent(cluster: &Cluster, import: &[&str], kind: &str) {
+pub(crate) fn needs_consent(cluster: &Cluster, import: &[&str], kind: &str) {
     let flag = format!("--accept-loss {kind}");
     pontoon(cluster, &[import, &["--check"]].concat()).expect(1, &["would stop", &flag]);
     pontoon(cluster, import).expect(1, &["nothing was written", &flag]);
@@ -108,7 +111,7 @@ fn a_target_that_does_not_record_expired_keys_is_a_loss() {
     source.wait_until("a timer fires", || {
         let mut client = source.connect(1);
         client.ask("SELECT 3");
-        client.ask("EXISTS __expired__") == pontoon_resp::Reply::Integer(1)
+        client.ask("EXISTS __expired__") == Reply::Integer(1)
     });
     let (target, url) = (start_cluster(), format!("redis://{}", source.address(1)));
     needs_consent(&target, &["import", &url, "--scan", "--databases", "3:4"], "timers");
@@ -125,4 +128,81 @@ fn a_directory_with_two_kinds_of_files_is_refused() {
         fs::write(cluster.path(file), "").unwrap();
     }
     pontoon(&cluster, &["import", "redis"]).expect(1, &["both appendonlydir and dump.rdb"]);
+}
+
+#[test]
+fn a_check_without_a_cluster_reports_on_the_source_and_fails() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    run(&mut redis.connect(), "SET k 1");
+    let (file, url, directory) = (redis.save(), &redis.url(), tempfile::tempdir().unwrap());
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let servers = silent.local_addr().unwrap().to_string();
+    for (source, finding) in [
+        (&[file.to_str().unwrap()][..], "found in the source: 1 keys"),
+        (&[url], "found in the source: 1 keys"),
+        (&[url, "--scan"], "found in the source"),
+        (&[url, "--databases", "5"], "no keys to import in database 5"),
+    ] {
+        let args = [&["import", "--check", "--servers", &servers, "--timeout", "100ms"], source].concat();
+        let ended = Ended::of(crate::support::pontoon(&args).current_dir(directory.path()));
+        ended.expect(1, &[finding, "the check is incomplete", "check --servers"]);
+        assert!(!ended.text().contains("fits"), "{}", ended.text());
+    }
+}
+
+#[test]
+fn a_check_fails_if_the_cluster_would_refuse_the_importer() {
+    let cluster = start_cluster();
+    fs::write(cluster.path("dump.rdb"), super::encode::commands("SET k 1")).unwrap();
+    let import = |options: &[&str]| {
+        let mut import =
+            super::command(&cluster, &[&["import", "dump.rdb", "--user", "mover"], options].concat());
+        Ended::of(import.env("PONTOON_PASSWORD", "secret"))
+    };
+    for (rules, error) in [
+        ("<secret >other", "WRONGPASS"),
+        ("-config|get", "NOPERM"),
+        ("-function|list", "NOPERM"),
+        ("-import|begin", "NOPERM"),
+    ] {
+        run(&mut cluster.connect(1), &format!("ACL SETUSER mover reset on >secret ~* +@all {rules}"));
+        import(&["--check"]).expect(1, &[error]);
+        import(&[]).expect(1, &[error]);
+    }
+    run(&mut cluster.connect(1), "ACL SETUSER mover +@all");
+    let status = cluster.connect(1).ask("IMPORT STATUS");
+    import(&["--check"]).expect(0, &["everything fits"]);
+    assert_eq!(cluster.connect(1).ask("IMPORT STATUS"), status);
+}
+
+#[test]
+fn notifications_are_a_loss_if_the_source_hides_its_settings() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    run(&mut redis.connect(), "SET k 1; ACL SETUSER default -config");
+    let (cluster, url) = (start_cluster(), &redis.url());
+    pontoon(&cluster, &["import", url, "--check"]).expect(1, &["+config|get", "--accept-loss notifications"]);
+    needs_consent(&cluster, &["import", url, "--scan"], "notifications");
+}
+
+#[test]
+fn a_source_that_counts_no_changes_is_judged_by_its_command_statistics() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    let (cluster, source, port) = (start_cluster(), &mut redis.connect(), redis.port);
+    run(source, "SET k 1");
+    let like_kvrocks = |writes: bool| {
+        let port = disguise(port, move |reply| match reply {
+            Reply::Bytes(info) if info.starts_with(b"# Persistence") => Reply::Bytes("loading:0".into()),
+            Reply::Status(name) if writes && name == "string" => {
+                run(&mut Connection::open(port).unwrap(), "INCR k");
+                Reply::Status(name)
+            }
+            reply => reply,
+        });
+        format!("redis://127.0.0.1:{port}")
+    };
+    let (busy, quiet) = (&like_kvrocks(true), &like_kvrocks(false));
+    pontoon(&cluster, &["import", busy, "--scan"]).expect(1, &["received writes", "--accept-loss writes"]);
+    pontoon(&cluster, &["import", quiet, "--scan", "--check"]).expect(0, &["everything fits"]);
+    run(source, "ACL SETUSER default -command");
+    needs_consent(&cluster, &["import", quiet, "--scan"], "writes");
 }

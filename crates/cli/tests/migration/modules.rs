@@ -161,7 +161,7 @@ fn values_of_an_unknown_type_are_never_reported_as_equal() {
 }
 
 /// Returns the port of a proxy that rewrites a server's replies.
-fn disguise(port: u16, change: fn(Reply) -> Reply) -> u16 {
+pub(crate) fn disguise(port: u16, change: impl Fn(Reply) -> Reply + Copy + Send + 'static) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let own_port = listener.local_addr().unwrap().port();
     let relay = move |mut client: TcpStream| -> io::Result<()> {

@@ -27,7 +27,8 @@ pub struct ImportArgs {
     /// redis+sentinel://HOST:PORT,.../MASTER (rediss for TLS)
     #[arg(value_name = "SOURCE", required_unless_present = "end", conflicts_with = "abort")]
     pub sources: Vec<PathBuf>,
-    /// Dry run: count the keys and report anything that is unsupported or over a limit
+    /// Dry run: count the keys, report anything that is unsupported or over a limit, and exit as
+    /// the import would. Without a cluster, it reports on the source and then fails
     #[arg(long, conflicts_with = "end")]
     pub check: bool,
     /// Exclude keys that match a pattern such as 'cache:*'. May be repeated
@@ -47,7 +48,7 @@ pub struct ImportArgs {
     /// With --databases, don't add the source's function libraries to the cluster
     #[arg(long, requires = "databases")]
     pub skip_functions: bool,
-    /// Go on although the import loses data of these kinds
+    /// Go on although the import loses, or may lose, data of these kinds
     #[arg(
         long,
         value_name = "KIND,...",

@@ -43,5 +43,5 @@ pub(super) fn check_loaded(cluster: &mut ImportClient, accepted: &[Loss]) -> Res
     let mut sizes: BTreeMap<u64, u64> =
         text(cluster.call(&["INFO", "databases"])?).lines().filter_map(size).collect();
     sizes.retain(|database, _| cluster.databases.is_empty() || cluster.databases.contains(database));
-    Loss::check(&losses(&sizes, 1, &cluster.limits(false)?), accepted, "the import is still open")
+    Loss::check(&losses(&sizes, 1, &cluster.limits()?), accepted, "the import is still open")
 }

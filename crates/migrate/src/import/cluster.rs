@@ -1,10 +1,7 @@
 //! The importer's cluster client, which fails over between servers that have the
 //! [pinned](pontoon_cli_support::remote::pin) cluster id.
 
-use std::{
-    io::{self, Write},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use crate::reader::texts;
 use bytes::Bytes;
@@ -13,11 +10,11 @@ use pontoon_cli_support::{
     login::with_advice,
     remote::{
         client::{Attempt, ShardClient},
-        connection::{ConnectionError, DEAD_AFTER, Identity},
+        connection::{ConnectionError, Identity},
         import::{Status, fields, name_target, text, used_databases},
         shards::{self, Shard},
     },
-    terminal::failure::Failure,
+    terminal::{failure::Failure, output::print_warning},
 };
 use pontoon_kv::{FeatureLevel, Levels, Limits, Setting};
 use pontoon_resp::{
@@ -42,14 +39,14 @@ pub(crate) struct ImportClient {
     pub(crate) databases: Vec<u64>,
     /// Whether the feature level forces an import of some databases to take the whole cluster.
     needs_upgrade: bool,
+    /// The reason that the cluster is unavailable, in which case `--check` assumes a new one.
+    pub(crate) outage: Option<Failure>,
 }
 
 /// The shards that an import concerns, and a connection to each.
 pub(crate) struct Shards {
     all: Vec<Shard>,
     pub(crate) clusters: Vec<ImportClient>,
-    /// Whether the cluster didn't answer, which only `--check` tolerates.
-    pub(crate) is_down: bool,
 }
 
 impl Shards {
@@ -63,7 +60,8 @@ impl Shards {
 
     /// Confines a new import to these databases, if there are any, and to the shards that own them.
     pub(crate) fn confine(&mut self, databases: &[u64]) -> Result<(), Failure> {
-        if databases.is_empty() || self.is_down {
+        if databases.is_empty() || self.clusters[0].is_down() {
+            self.clusters[0].databases = databases.to_vec();
             return Ok(());
         }
         if !self
@@ -132,58 +130,54 @@ impl ImportClient {
             reservation: None,
             databases: Vec::new(),
             needs_upgrade: false,
+            outage: None,
         }
     }
 
     /// Returns a connection to each shard. If `may_be_down` is set, a cluster that doesn't answer
     /// counts as one shard.
     pub(crate) fn into_shards(mut self, may_be_down: bool) -> Result<Shards, Failure> {
-        let identity = self.briefly_if(may_be_down, &["PONTOON", "ID"]);
-        let is_down = identity.is_err();
-        let slots = match identity {
-            Err(_) if may_be_down => SlotRange::ALL,
+        let slots = match self.call(&["PONTOON", "ID"]) {
+            Err(failure) if may_be_down => {
+                print_warning("the cluster is unavailable, so only the source can be checked");
+                self.outage = Some(failure);
+                SlotRange::ALL
+            }
             reply => Identity::from_reply(reply?).map_err(Failure::new)?.slots,
         };
         if slots == SlotRange::ALL {
             return Ok(Shards {
                 all: vec![Shard::unsharded(self.client.addresses().to_vec(), self.client.access.clone())],
                 clusters: vec![self],
-                is_down,
             });
         }
         let all = shards::find(self.client.addresses(), &self.client.access, Instant::now() + self.patience)?;
         if all.iter().any(|shard| shard.servers.is_empty()) {
             return Err(Failure::new("the shards don't know each other's addresses: run `pontoon meet`"));
         }
-        Ok(Shards {
-            clusters: all.iter().map(|shard| ImportClient::of(shard, self.patience)).collect(),
-            all,
-            is_down,
-        })
+        Ok(Shards { clusters: all.iter().map(|shard| ImportClient::of(shard, self.patience)).collect(), all })
     }
 
     pub(crate) fn is_unsharded(&self) -> bool {
         self.shard.is_unsharded()
     }
 
-    /// Sends a request like [`ImportClient::call`], with a short timeout if `is_brief` is set.
-    fn briefly_if(&mut self, is_brief: bool, words: &[&str]) -> Result<Reply, Failure> {
-        self.impatiently_if(is_brief, |cluster| cluster.call(words))
+    pub(crate) fn is_down(&self) -> bool {
+        self.outage.is_some()
     }
 
-    /// Runs `work`, with a short timeout if `is_brief` is set.
-    pub(crate) fn impatiently_if<T>(&mut self, is_brief: bool, work: impl FnOnce(&mut Self) -> T) -> T {
-        let patience = self.patience;
-        self.patience = if is_brief { DEAD_AFTER.min(patience) } else { patience };
-        let result = work(self);
-        self.patience = patience;
-        result
-    }
-
-    /// Returns the cluster's command and subcommand names, or `None` if no server responds
-    /// promptly.
+    /// Returns the cluster's command and subcommand names, or `None` if it doesn't list them.
     pub(crate) fn command_names(&mut self) -> Option<Vec<Bytes>> {
-        texts(self.briefly_if(true, &["COMMAND", "LIST"]).ok()?)
+        if self.is_down() { None } else { texts(self.call(&["COMMAND", "LIST"]).ok()?) }
+    }
+
+    /// Fails if the cluster would refuse to begin an import for this user. The probe's epoch is
+    /// invalid, so it changes nothing. `ACL DRYRUN` would need a permission of its own.
+    pub(crate) fn check_permission(&mut self) -> Result<(), Failure> {
+        match self.try_call(&["IMPORT", "BEGIN", "check", "", ""])? {
+            Reply::Error(error) if !error.starts_with("ERR ") => Err(refusal(&error)),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) fn status(&mut self) -> Result<Option<Status>, Failure> {
@@ -277,7 +271,7 @@ impl ImportClient {
         // The other shards only have copies.
         Ok(self.databases.is_empty()
             && self.shard.id() == ShardId::default()
-            && matches!(self.try_call(&["FUNCTION", "LIST"])?, Reply::Array(libraries) if !libraries.is_empty()))
+            && matches!(self.call(&["FUNCTION", "LIST"])?, Reply::Array(libraries) if !libraries.is_empty()))
     }
 
     pub(crate) fn not_empty(&self) -> Failure {
@@ -308,16 +302,12 @@ impl ImportClient {
         Ok(level.map_or(Levels::KNOWN.highest, FeatureLevel))
     }
 
-    /// Returns the key and value size limits, and the feature level. With `or_defaults`, falls back
-    /// to a new cluster's values if the cluster is unavailable.
-    pub(crate) fn limits(&mut self, or_defaults: bool) -> Result<Limits, Failure> {
-        let fields = match self.briefly_if(or_defaults, &["CONFIG", "GET", "*-bytes-max"]) {
-            Err(failure) if or_defaults => {
-                let _ = writeln!(io::stderr(), "checking against the default limits, because {failure}");
-                return Ok(Limits { level: Levels::KNOWN.highest, ..Limits::default() });
-            }
-            reply => fields(reply?),
-        };
+    /// Returns the key and value size limits, and the feature level.
+    pub(crate) fn limits(&mut self) -> Result<Limits, Failure> {
+        if self.is_down() {
+            return Ok(Limits { level: Levels::KNOWN.highest, ..Limits::default() });
+        }
+        let fields = fields(self.call(&["CONFIG", "GET", "*-bytes-max"])?);
         let with = |limits: Limits, (name, value): (&String, &String)| {
             limits.with_value(Setting::find(name.as_bytes())?, value.parse().ok()?)
         };

@@ -112,8 +112,8 @@ pub(super) fn await_importer(
             }
             ImportState::Open => {
                 return Err(Failure::new(format_args!(
-                    "the import is still open: {} is still receiving writes, is not responding or is paused \
-                     under Sentinel, or a database is too small. The importer's output says which",
+                    "the import is still open: {} is still receiving writes, is not responding or may be \
+                     paused under Sentinel, or a database is too small. The importer's output says which",
                     status.source
                 )));
             }

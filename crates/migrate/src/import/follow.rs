@@ -80,7 +80,7 @@ fn follow_stream(
     open: Option<Status>,
 ) -> Result<End, Failure> {
     let filter_fingerprint = filter.fingerprint();
-    let limits = cluster.limits(args.check)?;
+    let limits = cluster.limits()?;
     let mut databases = filter.sources();
     let (link, start, end, loaded_fingerprint) = match &open {
         Some(open) => {
@@ -137,7 +137,10 @@ fn follow_stream(
                 }
             }
             let snapshot_fingerprint = match &checked {
-                Some(checked) if args.check => return report_check(checked).map(|()| End::Done),
+                Some(checked) if args.check => {
+                    report_check(cluster, checked);
+                    return Ok(End::Done);
+                }
                 Some(checked) => checked.fingerprint,
                 None => loaded_fingerprint.unwrap_or_default(),
             };

@@ -12,7 +12,11 @@ use crate::reader::{self, LIST_LIBRARIES, Libraries, quoted, words};
 
 /// Fails if one of the libraries would replace different code.
 pub(super) fn check(cluster: &mut ImportClient, libraries: &Libraries) -> Result<(), Failure> {
-    if cluster.databases.is_empty() { Ok(()) } else { missing(cluster, libraries).map(drop) }
+    if cluster.databases.is_empty() || cluster.is_down() {
+        Ok(())
+    } else {
+        missing(cluster, libraries).map(drop)
+    }
 }
 
 /// Loads the libraries that the cluster lacks.

@@ -150,19 +150,16 @@ impl Plan {
         cluster: &mut ImportClient,
         args: &ImportArgs,
     ) -> Result<Option<Plan>, Failure> {
-        let may_be_down = args.check;
         let mut reader = Reader::of_source(source)?;
         if !reader.is_pontoon()? {
             return Ok(None);
         }
         let theirs = Metadata::parse(reader.replies(REQUESTS.map(words))?);
-        let replies: Result<Vec<Reply>, Failure> = REQUESTS
-            .iter()
-            .map(|request| cluster.impatiently_if(may_be_down, |cluster| cluster.try_call(request)))
-            .collect();
-        let target = match replies {
-            Err(_) if may_be_down => Ok(Metadata::of_new_cluster()),
-            replies => Metadata::parse(replies?),
+        let target = if cluster.is_down() {
+            Ok(Metadata::of_new_cluster())
+        } else {
+            let replies: Result<_, _> = REQUESTS.iter().map(|request| cluster.try_call(request)).collect();
+            Metadata::parse(replies?)
         };
         let skip = |reason: String| {
             print_warning(format_args!("the users and settings of {source} aren't copied, because {reason}"));

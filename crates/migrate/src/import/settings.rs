@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use pontoon_cli_support::{
+    login::without_secrets,
     remote::import::{fields, used_databases},
     terminal::{
         failure::Failure,
@@ -30,6 +31,8 @@ pub(super) struct Settings {
     own: BTreeMap<String, String>,
     /// Whether the cluster gets the source's `notify-keyspace-events`.
     copies_events: bool,
+    /// The losses that can't be ruled out, because the source has refused to show its settings.
+    hidden: Losses,
 }
 
 impl Settings {
@@ -41,11 +44,7 @@ impl Settings {
         plan: Option<&Plan>,
     ) -> Result<Settings, Failure> {
         let mut settings = Settings::default();
-        let is_unused = match cluster.impatiently_if(args.check, |cluster| settings.read_own(cluster)) {
-            // A cluster that is down counts as new.
-            Err(_) if args.check => true,
-            is_unused => is_unused?,
-        };
+        let is_unused = cluster.is_down() || settings.read_own(cluster)?;
         let planned = plan.into_iter().flat_map(Plan::settings);
         settings
             .own
@@ -53,12 +52,19 @@ impl Settings {
         if let Some(source) = source {
             // Before Redis 7.0, CONFIG GET takes only one pattern.
             let requests = [EVENTS, RECORDING].map(|name| words(&["CONFIG", "GET", name]));
-            let replies = Reader::of_source(source)?.replies(requests)?;
+            let mut reader = Reader::of_source(source)?;
+            let replies = reader.replies(requests)?;
             if let Reply::Error(error) = &replies[0] {
                 print_warning(format_args!(
-                    "cannot read {EVENTS} from {source} ({error}): if your application relies on it, set it \
-                     with `pontoon config`"
+                    "cannot read {EVENTS} from {source} ({}), so subscribers may miss events: grant the \
+                     source user +config|get, or copy the setting with `pontoon config` and accept the loss",
+                    without_secrets(error)
                 ));
+                settings.hidden.insert(Loss::Notifications);
+                if reader.is_pontoon()? {
+                    print_warning(format_args!("cannot read {RECORDING} either, so timers may never fire"));
+                    settings.hidden.insert(Loss::Timers);
+                }
             }
             settings.theirs.extend(replies.into_iter().flat_map(fields));
         }
@@ -80,7 +86,7 @@ impl Settings {
 
     /// Warns about each difference that is a loss.
     pub(super) fn losses(&self, filter: &Filter, checked: &Checked) -> Losses {
-        let mut losses = Losses::new();
+        let mut losses = self.hidden.clone();
         let is_covered =
             events(&self.theirs).zip(events(&self.own)).is_some_and(|(theirs, own)| theirs & !own == 0);
         if !is_covered && !self.copies_events {

@@ -15,13 +15,14 @@ const SAVES: [&str; 3] = ["rdb_last_save_time", "rdb_saves", "rdb_bgsave_in_prog
 /// Figures that writes change, but expiring keys don't.
 #[derive(Default)]
 pub(super) struct Evidence {
-    /// Redis's count of changes, which covers all databases.
+    /// Redis's count of changes, which covers all databases. Kvrocks has none.
     changes: Option<String>,
     /// A save resets `changes`.
     saves: [Option<String>; 3],
     /// The calls of all write commands, which include those that changed nothing.
     write_calls: Option<u64>,
     /// Pontoon doesn't count changes, so its keys are read instead.
+    has_read_keys: bool,
     revision_max: i64,
     keys_without_ttl: u64,
 }
@@ -36,6 +37,7 @@ impl Evidence {
             evidence.write_calls = count_write_calls(reader);
             return Ok(evidence);
         }
+        evidence.has_read_keys = true;
         for database in reader.databases()?.into_keys().filter(|database| !filter.skips_database(*database)) {
             reader.select(database)?;
             let mut cursor = Some("0".to_string());
@@ -56,13 +58,17 @@ impl Evidence {
         Ok(evidence)
     }
 
-    pub(super) fn shows_writes_since(&self, earlier: &Evidence) -> bool {
-        if self.saves != earlier.saves {
-            return self.write_calls.is_none() || self.write_calls != earlier.write_calls;
+    /// Returns `None` if the source reveals too little to tell.
+    pub(super) fn shows_writes_since(&self, earlier: &Evidence) -> Option<bool> {
+        if self.has_read_keys {
+            Some(
+                self.revision_max > earlier.revision_max || self.keys_without_ttl != earlier.keys_without_ttl,
+            )
+        } else if self.changes.is_some() && self.saves == earlier.saves {
+            Some(self.changes != earlier.changes)
+        } else {
+            Some(self.write_calls? != earlier.write_calls?)
         }
-        self.changes != earlier.changes
-            || self.revision_max > earlier.revision_max
-            || self.keys_without_ttl != earlier.keys_without_ttl
     }
 }
 
