@@ -1,12 +1,18 @@
 //! Importing and exporting search indexes.
 
+use pontoon_resp::Reply;
+
 use super::{
     data::run,
     encode::{commands, counted, file, key, string},
     import_files::{expect, import},
-    pontoon, start_cluster,
+    losses::needs_consent,
+    modules::disguise,
+    pontoon,
+    server::{Program, Server},
+    start_cluster,
 };
-use crate::support::Cluster;
+use crate::support::{Cluster, array, bulk};
 
 /// Saved by RediSearch 2.10.5 after the commands in `files/redisearch.txt`.
 const SAVED: &[u8] = include_bytes!("files/redisearch-2.10.5.rdb");
@@ -109,4 +115,85 @@ fn a_document_with_too_many_terms_is_reported_and_imported() {
     }
     import(&cluster, &log, &[ACCEPT]).expect(0, &report[..1]);
     expect(&cluster, &[("HINCRBY large views 1", "1"), ("FT.SEARCH plain * NOCONTENT", "1 harmless")]);
+}
+
+#[test]
+fn a_document_that_is_too_large_to_check_is_a_loss() {
+    let cluster = start_cluster();
+    run(&mut cluster.connect(1), "CONFIG SET value-bytes-max 100mb");
+    let log = commands(&format!("FT._CREATEIFNX plain SCHEMA t TAG; HSET huge t {}", "x".repeat(65 << 20)));
+    import(&cluster, &log, &["--check"]).expect(1, &["may be too large", "--accept-loss indexes"]);
+}
+
+/// Returns the URL of a server that seems to have RediSearch, with one index whose name lists its
+/// traits. The errors for unknown commands show which reply is due.
+fn with_index(server: &Server, name: &'static str) -> String {
+    let info = move || {
+        let attribute = array(&["identifier", "t", "attribute", "t", "type", "TEXT", "WEIGHT", "1"]);
+        let mut parts = vec![
+            ("index_options", array(&[])),
+            ("index_definition", array(&["key_type", "HASH"])),
+            ("attributes", Reply::Array(vec![attribute])),
+        ];
+        if !name.contains("temporary") {
+            parts.push(("gc_stats", array(&["bytes_collected", "0"])));
+        }
+        Reply::Array(parts.into_iter().flat_map(|(name, value)| [bulk(name), value]).collect())
+    };
+    let port = disguise(server.port, move |reply| {
+        let Reply::Error(error) = &reply else { return reply };
+        match error.split('\'').nth(1).unwrap_or_default() {
+            "FT._LIST" => array(&[name]),
+            "FT.INFO" if name.contains("foreign") => array(&["index_name", name]),
+            "FT.INFO" => info(),
+            "FT.SYNDUMP" => array(&[]),
+            "FT.ALIASLIST" if !name.contains("old") => array(&["current"]),
+            "FT.EXPLAIN" if name.contains("restricted") => Reply::Error("NOPERM no permissions".into()),
+            "FT.EXPLAIN" if name.contains("phonetic") => bulk("UNION {\n  pontoon\n  <PNTN(expanded)\n}\n"),
+            "FT.EXPLAIN" => bulk("UNION {\n  pontoon\n  +pontoon(expanded)\n}\n"),
+            _ => reply,
+        }
+    });
+    format!("redis://127.0.0.1:{port}")
+}
+
+#[test]
+fn a_scan_copies_the_aliases_that_redisearch_lists() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    run(&mut redis.connect(), "HSET doc t hello");
+    let cluster = start_cluster();
+    pontoon(&cluster, &["import", &with_index(&redis, "plain"), "--scan"]).expect(0, &[]);
+    expect(&cluster, &[("FT.SEARCH current hello NOCONTENT", "1 doc")]);
+}
+
+#[test]
+fn a_scan_stops_at_index_features_that_it_cannot_copy_or_see() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    for (name, kind, warning) in [
+        ("old", "aliases", "may have aliases"),
+        ("phonetic", "index-options", "has a PHONETIC field"),
+        ("restricted", "index-options", "+ft.explain"),
+        ("temporary", "index-options", "is TEMPORARY"),
+    ] {
+        let (cluster, import) = (start_cluster(), ["import", &with_index(&redis, name), "--scan"]);
+        pontoon(&cluster, &[&import[..], &["--accept-loss=indexes"]].concat()).expect(1, &[warning]);
+        expect(&cluster, &[("FT._LIST", "")]);
+        needs_consent(&cluster, &import, kind);
+        expect(&cluster, &[("FT._LIST", name)]);
+    }
+    let import = ["import", &with_index(&redis, "foreign"), "--scan", "--accept-loss=aliases,index-options"];
+    pontoon(&start_cluster(), &import).expect(1, &["--accept-loss indexes,"]);
+}
+
+#[test]
+fn a_scan_looks_for_indexes_in_every_database_of_valkey() {
+    let Some(valkey) = Program::Valkey9.start(None) else { return };
+    run(&mut valkey.connect(), "SELECT 3; SET k 1");
+    let cluster = start_cluster();
+    let scan =
+        |name| pontoon(&cluster, &["import", &with_index(&valkey, name), "--scan", "--databases", "3"]);
+    scan("foreign").expect(1, &["--accept-loss indexes"]);
+    // An index of RediSearch belongs to database 0.
+    scan("plain").expect(0, &[]);
+    expect(&cluster, &[("SELECT 3", "OK"), ("FT._LIST", "")]);
 }

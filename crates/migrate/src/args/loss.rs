@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt};
 use clap::ValueEnum;
 use pontoon_cli_support::terminal::failure::Failure;
 
-/// A kind of data or behavior that an import can detect, but not preserve.
+/// A kind of data or behavior that an import can't preserve, or can't verify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Loss {
     /// Writes that the source receives during --scan, or from users outside of --fence-users
@@ -18,6 +18,10 @@ pub enum Loss {
     Synonyms,
     /// Search indexes, and documents that are too large to index
     Indexes,
+    /// Aliases of search indexes, if the source of a --scan can't list them
+    Aliases,
+    /// The PHONETIC and TEMPORARY options of the search indexes that --scan copies
+    IndexOptions,
     /// Timers that fire during --scan, or that the target database wouldn't record
     Timers,
     /// Keyspace notifications that the cluster doesn't publish

@@ -9,12 +9,22 @@ use super::{Commands, Scanner};
 use crate::{
     args::Loss,
     filter::Filter,
-    reader::{Words, array, counted, fields, is_unknown, on_key, quoted, text, texts, words},
+    reader::{Reader, Words, array, counted, fields, is_unknown, on_key, quoted, text, texts, words},
 };
 
-const INCOMPLETE: &str =
-    "is copied without any aliases, PHONETIC or TEMPORARY options, which FT.INFO doesn't show";
+const HIDDEN_ALIASES: &str = "may have aliases that can't be copied, because listing them takes Redis 8.10 \
+     and +ft.aliaslist: import an RDB file or without --scan, or accept the loss and recreate them with \
+     FT.ALIASADD";
+const PHONETIC: &str =
+    "has a PHONETIC field, which Pontoon lacks, so its copy won't match words by their sound";
+const HIDDEN_PHONETIC: &str = "may have a PHONETIC field, which Pontoon lacks and only FT.EXPLAIN shows: grant \
+     the source user +ft.explain, or import an RDB file";
+const TEMPORARY: &str = "is TEMPORARY, unless the source runs with NOGC. Pontoon lacks that option, so neither \
+     the copy nor its documents will be deleted when it's idle";
 const UNREADABLE: &str = "is skipped, because FT.INFO doesn't show its definition";
+
+/// A query of one word that is no stop word, and that has a phonetic code.
+const PROBE: &str = "pontoon";
 
 /// Emits the commands that create each index, and warns about everything that may be missing.
 pub(super) fn copy(
@@ -23,9 +33,16 @@ pub(super) fn copy(
     commands: &mut dyn Commands,
 ) -> Result<(), Failure> {
     let Scanner { reader, progress, losses, .. } = scanner;
-    // RediSearch lists the indexes of database 0 in every database.
-    let databases = if reader.is_pontoon()? { Database::COUNT } else { 1 };
-    for database in (0..u64::from(databases)).filter(|database| !filter.skips_database(*database)) {
+    let is_pontoon = reader.is_pontoon()?;
+    let databases = if is_pontoon {
+        (0..Database::COUNT.into()).collect()
+    } else if reader.info("server")?.contains_key("valkey_version") {
+        // Unlike RediSearch, valkey-search allows indexes in any database.
+        reader.databases()?.into_keys().collect()
+    } else {
+        vec![0]
+    };
+    for database in databases.into_iter().filter(|database| !filter.skips_database(*database)) {
         reader.select(database)?;
         commands.put(words(&["SELECT", &database.to_string()]))?;
         let list = reader.try_call(words(&["FT._LIST"]))?;
@@ -40,29 +57,63 @@ pub(super) fn copy(
             break;
         };
         for name in names {
-            let warn = |outcome| progress.println(&format!("warning: the index {} {outcome}", quoted(&name)));
+            let mut lose = |loss, outcome: &str| {
+                losses.insert(loss);
+                progress.println(&format!("warning: the index {} {outcome}", quoted(&name)));
+            };
             let info = reader.try_call(on_key("FT.INFO", &name, &[]))?;
             let Some(create) = create_command(&name, info.clone()) else {
-                losses.insert(Loss::Indexes);
-                warn(UNREADABLE);
+                lose(Loss::Indexes, UNREADABLE);
                 continue;
             };
-            commands.put(create)?;
-            // Only Pontoon lists aliases, and it has none of the other hidden options.
-            let Some(aliases) = fields(info).and_then(|mut info| texts(info.remove("aliases")?)) else {
-                warn(INCOMPLETE);
-                match reader.try_call(on_key("FT.SYNDUMP", &name, &[]))? {
-                    Reply::Array(synonyms) if synonyms.is_empty() => {}
-                    reply if is_unknown(&reply) => {}
-                    _ => {
-                        losses.insert(Loss::Synonyms);
-                        warn("has synonyms, or the source user may not run FT.SYNDUMP");
-                    }
-                }
+            // RediSearch lists the indexes of database 0 in every database.
+            if !is_pontoon && database != 0 {
                 continue;
+            }
+            let has_text = create.iter().any(|word| word == "TEXT");
+            commands.put(create)?;
+            let mut info = fields(info).unwrap_or_default();
+            // Only Pontoon has its aliases in FT.INFO, and it has none of the hidden features.
+            let aliases = match info.remove("aliases").and_then(texts) {
+                Some(aliases) => aliases,
+                None => {
+                    report_hidden_features(reader, &name, has_text, info.remove("gc_stats"), &mut lose)?;
+                    texts(reader.try_call(on_key("FT.ALIASLIST", &name, &[]))?).unwrap_or_else(|| {
+                        lose(Loss::Aliases, HIDDEN_ALIASES);
+                        Vec::new()
+                    })
+                }
             };
             aliases.iter().try_for_each(|alias| commands.put(on_key("FT.ALIASADD", alias, &[&name])))?;
         }
+    }
+    Ok(())
+}
+
+/// Reports the features of a RediSearch index that Pontoon lacks and that its definition omits.
+fn report_hidden_features(
+    reader: &mut Reader,
+    name: &Bytes,
+    has_text: bool,
+    gc_stats: Option<Reply>,
+    lose: &mut impl FnMut(Loss, &str),
+) -> Result<(), Failure> {
+    // A temporary index has no garbage collector.
+    if gc_stats.and_then(array).is_none_or(|statistics| statistics.is_empty()) {
+        lose(Loss::IndexOptions, TEMPORARY);
+    }
+    if has_text {
+        // If any field is phonetic, the plan also has the word's code, which begins with `<`.
+        match text(reader.try_call(on_key("FT.EXPLAIN", name, &[PROBE.as_bytes()]))?) {
+            Some(plan) if plan.contains(&b'<') => lose(Loss::IndexOptions, PHONETIC),
+            Some(_) => {}
+            None => lose(Loss::IndexOptions, HIDDEN_PHONETIC),
+        }
+    }
+    match reader.try_call(on_key("FT.SYNDUMP", name, &[]))? {
+        Reply::Array(synonyms) if synonyms.is_empty() => {}
+        reply if is_unknown(&reply) => {}
+        _ => lose(Loss::Synonyms, "has synonyms, or the source user may not run FT.SYNDUMP"),
     }
     Ok(())
 }

@@ -65,7 +65,8 @@ impl Checker<'_> {
                     && index.prefixes.iter().any(|prefix| key.starts_with(prefix))
             });
         if is_at_risk && bytes > DOCUMENT_BYTES_MAX {
-            self.warn(format_args!("{} may be too large to index: check FT.INFO afterward", quoted(key)));
+            let advice = "exclude it with --skip, or accept the loss and check FT.INFO afterward";
+            self.lose(Loss::Indexes, format_args!("{} may be too large to index: {advice}", quoted(key)));
             return false;
         }
         is_at_risk
