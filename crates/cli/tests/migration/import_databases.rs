@@ -15,7 +15,7 @@ use super::{
     server::Program,
     start_cluster,
 };
-use crate::support::{Cluster, Connection, SetOnDrop, wait_until};
+use crate::support::{Cluster, Connection, SetOnDrop, proxy::Proxy, wait_until};
 
 fn load(connection: &mut Connection, name: &str, result: u32) {
     let code =
@@ -202,6 +202,9 @@ fn a_team_joins_a_database_that_the_first_split_has_pinned() {
     pontoon(&cluster, &["import", &url, "--databases", "0"]).expect(1, &["pinned database"]);
     let importer = Importer::following(&cluster, &url, &["--databases", "0:1"]);
     pontoon(&cluster, &["import", &url, "--databases", "0:4"]).expect(1, &["only one can run"]);
+    let proxy = Proxy::start(&cluster, &[]);
+    let error = proxy.connect().error_of("FLUSHALL");
+    assert!(error.starts_with("UNKNOWN only some shards") && error.contains("being imported"), "{error}");
     run(redis, "RENAME a c");
     importer.finish(&cluster);
     pontoon(&cluster, &["compare", &url, "--databases", "0:1"]).expect(0, &["equal: 2 keys"]);

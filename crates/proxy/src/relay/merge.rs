@@ -233,14 +233,14 @@ fn may_have_changed(partials: &[PartialReply]) -> bool {
 /// Builds the error for a change that reached only some shards. An error from the proxy itself
 /// isn't quoted, because its code would make some clients retry.
 fn partial_change(failed: &PartialReply) -> Bytes {
-    let what = match failed.is_from_proxy {
-        true => "returned no result".to_string(),
-        false => format!("answered \"{}\"", String::from_utf8_lossy(&failed.reply[1..]).trim_end()),
+    let answer = String::from_utf8_lossy(&failed.reply[1..]);
+    let cause = match failed.is_from_proxy {
+        true => "returned no result; retry once `pontoon status` shows that all shards are available".into(),
+        false => format!("answered \"{}\"; resolve that error, and retry", answer.trim_end()),
     };
     let shard = failed.shard;
     Bytes::from(format!(
-        "-UNKNOWN only some shards may have executed the command, because shard {shard} {what}; retry once \
-         `pontoon status` shows that all shards are available\r\n"
+        "-UNKNOWN only some shards may have executed the command, because shard {shard} {cause}\r\n"
     ))
 }
 
