@@ -84,8 +84,8 @@ pub struct CompareArgs {
     /// With --databases, succeed although the source has no keys to compare
     #[arg(long, requires = "databases")]
     pub allow_empty: bool,
-    /// With --databases, ignore the source's function libraries
-    #[arg(long, requires = "databases")]
+    /// Ignore the source's function libraries
+    #[arg(long)]
     pub skip_functions: bool,
     /// How to connect to the source.
     #[command(flatten)]

@@ -156,13 +156,13 @@ pub fn run(args: ImportArgs, is_interrupted: &dyn Fn() -> bool) -> Result<(), Fa
              or an RDB file",
         ));
     }
-    let is_same = |last: &Status| {
-        last.source == source.to_string()
-            && ImportId::parse(&last.id).and_then(ImportId::server_filter) == Some(filter.fingerprint())
+    let has_same_filter = |last: &Status| {
+        ImportId::parse(&last.id).and_then(ImportId::server_filter) == Some(filter.fingerprint())
     };
+    let is_same = |last: &Status| last.source == source.to_string() && has_same_filter(last);
     let warnings = application::warn(source, shards.clusters[0].command_names().as_deref());
     if args.check {
-        check_target(shards, &args, is_same)?;
+        check_target(shards, &args, is_same, has_same_filter)?;
         // The spool itself may belong to an import that was interrupted.
         let spool = Spool::open(&args.spool.join("check"))?;
         let result = import_server(shards, &args, source, &spool, filter, None);
@@ -175,7 +175,7 @@ pub fn run(args: ImportArgs, is_interrupted: &dyn Fn() -> bool) -> Result<(), Fa
         }
         return require_cluster(shards, result);
     }
-    let starts = shards.each(|cluster| prepare(cluster, args.restart, is_same))?;
+    let starts = prepare_all(shards, &args, is_same, has_same_filter)?;
     if have_finished(&starts)? {
         return copy_remaining_users(&mut shards.clusters[0], &args, source);
     }
@@ -289,15 +289,12 @@ fn import_files(
     };
     if args.check {
         if !args.scan {
-            check_target(shards, args, is_same)?;
+            check_target(shards, args, is_same, is_same)?;
         }
         libraries::check(&mut shards.clusters[0], &checked.final_libraries)?;
         return check_losses().map(|()| report_check(&shards.clusters[0], &checked));
     }
-    let starts = shards.each(|cluster| match prepare(cluster, args.restart, is_same)? {
-        Start::At(Some(open)) if !is_same(&open) => Err(is_another(&open)),
-        start => Ok(start),
-    })?;
+    let starts = prepare_all(shards, args, is_same, is_same)?;
     if have_finished(&starts)? {
         return Ok(());
     }
@@ -336,15 +333,17 @@ fn import_files(
     Ok(())
 }
 
-/// Fails if the import would find its target in use, or lack the permission to begin.
+/// Fails if the import would find its target in use, an open import that it can't resume, or that
+/// it lacks the permission to begin.
 fn check_target(
     shards: &mut Shards,
     args: &ImportArgs,
     is_same: impl Fn(&Status) -> bool,
+    resumes: impl Fn(&Status) -> bool,
 ) -> Result<(), Failure> {
     if !shards.clusters[0].is_down() {
-        have_finished(&shards.each(|cluster| prepare(cluster, args.restart, &is_same))?)?;
-        shards.each(ImportClient::check_permission)?;
+        have_finished(&prepare_all(shards, args, is_same, resumes)?)?;
+        shards.each(|cluster| cluster.check_permission(&["IMPORT", "BEGIN", "check", "", ""]))?;
     }
     Ok(())
 }
@@ -415,6 +414,19 @@ fn have_finished(starts: &[Start]) -> Result<bool, Failure> {
         print_line(format_args!("the import of {source} has already finished"));
     }
     Ok(have_finished)
+}
+
+/// Decides where the import starts in each shard. Fails at an open import that it doesn't resume.
+fn prepare_all(
+    shards: &mut Shards,
+    args: &ImportArgs,
+    is_same: impl Fn(&Status) -> bool,
+    resumes: impl Fn(&Status) -> bool,
+) -> Result<Vec<Start>, Failure> {
+    shards.each(|cluster| match prepare(cluster, args.restart, &is_same)? {
+        Start::At(Some(open)) if !resumes(&open) => Err(is_another(&open)),
+        start => Ok(start),
+    })
 }
 
 /// Decides where an import starts. Changes nothing, because `--restart` must not remove the old

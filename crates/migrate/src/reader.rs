@@ -328,12 +328,19 @@ impl Reader {
     /// Returns the source code of each function library, keyed by name.
     pub(crate) fn libraries(&mut self) -> Result<Libraries, Failure> {
         match self.try_call(words(&LIST_LIBRARIES))? {
-            reply if is_unknown(&reply) => Ok(BTreeMap::new()),
+            // The command may have been renamed.
+            reply if is_unknown(&reply) && !self.counts_libraries() => Ok(BTreeMap::new()),
             reply @ Reply::Array(_) => {
                 libraries(reply).ok_or_else(|| self.unexpected("FUNCTION LIST", &Reply::Nil))
             }
             reply => Err(self.unexpected("FUNCTION LIST", &reply)),
         }
+    }
+
+    /// Whether `INFO` shows that the server has function libraries.
+    fn counts_libraries(&mut self) -> bool {
+        let memory = self.info("memory").unwrap_or_default();
+        memory.get("number_of_libraries").is_some_and(|count| count != "0")
     }
 }
 

@@ -101,10 +101,16 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     let mut commands = CommandFile { out, encoded: BytesMut::new() };
     let mut copied = 0;
     let mut unsupported = Unsupported::default();
-    for code in reader.libraries()?.into_values() {
-        commands.put([words(&["FUNCTION", "LOAD", "REPLACE"]), vec![code]].concat())?;
-    }
     let mut scanner = Scanner::new(reader, &progress)?;
+    match scanner.reader.libraries() {
+        Ok(libraries) => {
+            for code in libraries.into_values() {
+                commands.put([words(&["FUNCTION", "LOAD", "REPLACE"]), vec![code]].concat())?;
+            }
+        }
+        Err(_) if filter.skips_functions => {}
+        Err(failure) => scanner.lose(Loss::Functions, format_args!("functions are skipped: {failure}")),
+    }
     if scanner.reader.info("keydb").is_ok_and(|fields| fields.contains_key("mvcc_depth")) {
         scanner.lose(
             Loss::Ttls,
@@ -156,7 +162,7 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
 
 /// Whether the `INFO server` fields identify a product whose `DUMP` is lossless. Kvrocks 2.14, for
 /// example, dumps the string `007` as the number 7.
-fn is_known_product(fields: impl IntoIterator<Item = impl AsRef<str>>) -> bool {
+pub(crate) fn is_known_product(fields: impl IntoIterator<Item = impl AsRef<str>>) -> bool {
     fields
         .into_iter()
         .all(|name| !name.as_ref().ends_with("_version") || KNOWN_VERSIONS.contains(&name.as_ref()))

@@ -86,6 +86,7 @@ fn a_fence_for_some_users_lets_others_write_and_is_lifted_exactly() {
         });
         assert_eq!(redis.ask("ACL GETUSER shop"), rules);
         run(shop, "INCR n");
+        run(redis, "SELECT 0");
 
         finish(&cluster, &["--fence-users", "shop"]).expect(0, &["ACL SETUSER shop -@write"]);
         for write in ["INCR n", "RPUSH list 1", "EVAL redis.call('INCR','n') 0"] {
@@ -195,14 +196,22 @@ fn a_fence_stops_all_writers_of_the_imported_databases_and_no_others() {
     let (cluster, admin, url) = (start_cluster(), &mut source.connect(), source.url());
     let (slow, reader) = (&mut source.connect(), &mut source.connect());
     run(admin, "ACL SETUSER a on nopass ~* +@all; ACL SETUSER b on nopass ~* +@all");
-    run(admin, "ACL SETUSER r on nopass ~* +@read +select; SELECT 4; INCR stays; SELECT 3; INFO");
-    run(slow, "AUTH a any; SELECT 3; INCR n; GET n");
+    run(admin, "ACL SETUSER r on nopass ~* +@read +select; SELECT 4; INCR stays; SELECT 0; INFO");
+    run(slow, "AUTH a any; SELECT 3; INCR n; CLIENT ID");
     run(reader, "AUTH r any; SELECT 3; GET n");
     let importer = Importer::following(&cluster, &url, &["--databases", "3:7"]);
     finish(&cluster, &["--fence-users", "b"]).expect(1, &["user \"a\" is using database 3"]);
     finish(&cluster, &["--fence"]).expect(1, &["all writes to database 4", "--fence-all"]);
     run(slow, "INCR n");
     finish(&cluster, &["--fence-users", "a"]).expect(0, &[]);
+    importer.end().expect(0, &[]);
+
+    run(admin, "SET k 1; INFO");
+    let pooled = &mut source.connect();
+    run(pooled, "AUTH b any; INCR k; PING");
+    let importer = Importer::following(&cluster, &url, &["--databases", "0"]);
+    finish(&cluster, &["--fence-users", "a"]).expect(1, &["user \"b\" is using database 0"]);
+    finish(&cluster, &["--fence-users", "b"]).expect(0, &[]);
     importer.end().expect(0, &[]);
 
     let importer = Importer::following(&cluster, &url, &["--databases", "4"]);

@@ -78,6 +78,13 @@ fn each_team_gets_its_own_import() {
     scan(&["--databases", "2:1", "--check"]).expect(1, &["keys in database 1"]);
     scan(&["--check"]).expect(1, &["requires an empty cluster"]);
     scan(&["--databases", "1:5,2:5"]).expect(1, &["twice"]);
+    let rival = "#!lua name=rival\nredis.register_function('shared', function() return 3 end)";
+    cluster.connect(1).call(&["FUNCTION", "DELETE", "shared"]);
+    cluster.connect(1).call(&["FUNCTION", "LOAD", rival]);
+    scan(&["--databases", "2", "--check"]).expect(1, &["Function shared already exists"]);
+    run(&mut cluster.connect(1), "FUNCTION DELETE rival; ACL SETUSER default -function|load");
+    scan(&["--databases", "2", "--check"]).expect(1, &["NOPERM"]);
+    run(&mut cluster.connect(1), "ACL SETUSER default +@all");
     load(&mut cluster.connect(1), "shared", 2);
     scan(&["--databases", "2", "--check"]).expect(1, &["different code"]);
     scan(&["--databases", "2"]).expect(1, &["different code", "--skip-functions"]);
@@ -85,6 +92,10 @@ fn each_team_gets_its_own_import() {
 
     let options = ["--databases", "2:3", "--skip-functions"];
     drop(Importer::following(&cluster, &url, &options));
+    let check =
+        |more: &[&str]| pontoon(&cluster, &[&["import", &url, "--check"], &options[..], more].concat());
+    check(&[]).expect(0, &["fits"]);
+    check(&["--skip", "x"]).expect(1, &["different data or options"]);
     drop(Importer::following(&cluster, &url, &[&options[..], &["--restart"]].concat()));
     pontoon(&cluster, &["import", "--abort"]).expect(0, &["database 3 is empty"]);
     expect(

@@ -185,6 +185,40 @@ fn notifications_are_a_loss_if_the_source_hides_its_settings() {
 }
 
 #[test]
+fn notifications_are_a_loss_if_redis_claims_to_lack_the_setting() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    run(&mut redis.connect(), "SET k 1; CONFIG SET notify-keyspace-events Ex");
+    let cluster = start_cluster();
+    run(&mut cluster.connect(1), "ACL SETUSER default -config|set");
+    pontoon(&cluster, &["import", &redis.url(), "--scan", "--check"]).expect(1, &["NOPERM", "config|set"]);
+    let port = disguise(redis.port, |reply| match &reply {
+        Reply::Array(pair) if pair.first() == Some(&Reply::Bytes("notify-keyspace-events".into())) => {
+            Reply::Array(Vec::new())
+        }
+        _ => reply,
+    });
+    needs_consent(&cluster, &["import", &format!("redis://127.0.0.1:{port}"), "--scan"], "notifications");
+}
+
+#[test]
+fn functions_that_a_scan_cannot_list_are_a_loss() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    let source = &mut redis.connect();
+    source.call(&["FUNCTION", "LOAD", "#!lua name=l\nredis.register_function('f', function() end)"]);
+    run(source, "SET k 1; ACL SETUSER default -function");
+    let renamed = disguise(redis.port, |reply| match reply {
+        Reply::Error(error) if error.starts_with("NOPERM") => Reply::Error("ERR unknown command".into()),
+        reply => reply,
+    });
+    for port in [redis.port, renamed] {
+        let (cluster, url) = (start_cluster(), &format!("redis://127.0.0.1:{port}"));
+        needs_consent(&cluster, &["import", url, "--scan"], "functions");
+        pontoon(&cluster, &["compare", url]).expect(1, &["rejected FUNCTION LIST"]);
+        pontoon(&cluster, &["compare", url, "--skip-functions"]).expect(0, &["equal"]);
+    }
+}
+
+#[test]
 fn a_source_that_counts_no_changes_is_judged_by_its_command_statistics() {
     let Some(redis) = Program::Redis88.start(None) else { return };
     let (cluster, source, port) = (start_cluster(), &mut redis.connect(), redis.port);

@@ -30,7 +30,7 @@ pub enum Loss {
     Users,
     /// Items of a Bloom filter that may be created with the wrong defaults
     Bloom,
-    /// Function libraries in an append-only file that fail to load
+    /// Function libraries that --scan can't list, or that fail to load from an append-only file
     Functions,
     /// Data that a module stores outside of keys
     Modules,

@@ -139,7 +139,7 @@ impl ImportClient {
     pub(crate) fn into_shards(mut self, may_be_down: bool) -> Result<Shards, Failure> {
         let slots = match self.call(&["PONTOON", "ID"]) {
             Err(failure) if may_be_down => {
-                print_warning("the cluster is unavailable, so only the source can be checked");
+                print_warning("cannot use the cluster, so only the source can be checked");
                 self.outage = Some(failure);
                 SlotRange::ALL
             }
@@ -171,10 +171,10 @@ impl ImportClient {
         if self.is_down() { None } else { texts(self.call(&["COMMAND", "LIST"]).ok()?) }
     }
 
-    /// Fails if the cluster would refuse to begin an import for this user. The probe's epoch is
-    /// invalid, so it changes nothing. `ACL DRYRUN` would need a permission of its own.
-    pub(crate) fn check_permission(&mut self) -> Result<(), Failure> {
-        match self.try_call(&["IMPORT", "BEGIN", "check", "", ""])? {
+    /// Fails if the cluster would refuse a command from this user. `probe` must have an invalid
+    /// argument, so that it changes nothing. `ACL DRYRUN` would need a permission of its own.
+    pub(crate) fn check_permission(&mut self, probe: &[&str]) -> Result<(), Failure> {
+        match self.try_call(probe)? {
             Reply::Error(error) if !error.starts_with("ERR ") => Err(refusal(&error)),
             _ => Ok(()),
         }

@@ -18,6 +18,7 @@ use crate::{
     args::{ImportArgs, Loss, Losses},
     filter::Filter,
     reader::{Reader, words},
+    scan::is_known_product,
     source::Source,
 };
 
@@ -54,11 +55,18 @@ impl Settings {
             let requests = [EVENTS, RECORDING].map(|name| words(&["CONFIG", "GET", name]));
             let mut reader = Reader::of_source(source)?;
             let replies = reader.replies(requests)?;
-            if let Reply::Error(error) = &replies[0] {
+            let refusal = match &replies[0] {
+                Reply::Error(error) => Some(without_secrets(error).to_string()),
+                // Redis and Valkey always have this setting, so a managed service is hiding it.
+                Reply::Array(pairs) if pairs.is_empty() && !reader.is_pontoon()? => {
+                    is_known_product(reader.info("server")?.keys()).then(|| "the reply is empty".to_string())
+                }
+                _ => None,
+            };
+            if let Some(refusal) = refusal {
                 print_warning(format_args!(
-                    "cannot read {EVENTS} from {source} ({}), so subscribers may miss events: grant the \
-                     source user +config|get, or copy the setting with `pontoon config` and accept the loss",
-                    without_secrets(error)
+                    "cannot read {EVENTS} from {source} ({refusal}), so subscribers may miss events: grant the \
+                     source user +config|get, or copy the setting with `pontoon config` and accept the loss"
                 ));
                 settings.hidden.insert(Loss::Notifications);
                 if reader.is_pontoon()? {
@@ -72,6 +80,9 @@ impl Settings {
             && !args.data_only
             && events(&settings.own) == Some(0)
             && events(&settings.theirs).is_some_and(|flags| flags != 0);
+        if settings.copies_events && !cluster.is_down() {
+            cluster.check_permission(&["CONFIG", "SET", EVENTS, "?"])?;
+        }
         Ok(settings)
     }
 

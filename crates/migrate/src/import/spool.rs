@@ -12,6 +12,8 @@ use std::{
     fs::{self, File},
     io::{self, BufReader, Read, Write},
     path::{Path, PathBuf},
+    thread,
+    time::Duration,
 };
 
 use pontoon_cli_support::terminal::failure::Failure;
@@ -24,6 +26,10 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 const SEGMENT_PREFIX: &str = "stream-";
 const HEADER_BYTES: usize = 3 * 8 + size_of::<ReplicationId>();
 pub(crate) const CHUNK_BYTES_MAX: usize = 256 << 10;
+
+/// `--finish` returns just before the importer exits, and a script may start the next one at once.
+const LOCK_ATTEMPTS: u32 = 20;
+const LOCK_PAUSE: Duration = Duration::from_millis(100);
 
 /// A locked spool directory. Unrelated files in it are never deleted.
 #[derive(Debug)]
@@ -54,18 +60,19 @@ impl Spool {
     /// An empty file that exists until the source's users and settings have been copied.
     pub(crate) const METADATA_PENDING: &str = "metadata-pending";
 
-    /// Creates the directory if it's missing.
+    /// Creates the directory if it's missing, and waits briefly for an importer that is exiting.
     pub(crate) fn open(directory: &Path) -> Result<Spool, Failure> {
-        let lock = fs::create_dir_all(directory)
-            .and_then(|()| File::open(directory))
-            .map_err(|error| failure(directory, error))?;
-        match lock.try_lock() {
-            Ok(()) => Ok(Spool { directory: directory.into(), _lock: lock }),
-            Err(_) => Err(Failure::new(format_args!(
-                "another importer is using {}: stop it first",
-                directory.display()
-            ))),
+        for _ in 0..LOCK_ATTEMPTS {
+            // The other importer may have removed the directory, so open it anew.
+            let lock = fs::create_dir_all(directory)
+                .and_then(|()| File::open(directory))
+                .map_err(|error| failure(directory, error))?;
+            if lock.try_lock().is_ok() {
+                return Ok(Spool { directory: directory.into(), _lock: lock });
+            }
+            thread::sleep(LOCK_PAUSE);
         }
+        Err(Failure::new(format_args!("another importer is using {}: stop it first", directory.display())))
     }
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {

@@ -11,7 +11,7 @@ use crate::{
     source::Source,
 };
 
-/// A user that may write, and a database in which one of its connections has last used keys.
+/// A user that may write, and a database that one of its connections is using.
 type Writer = (String, u64);
 
 /// `imported` has the source's numbers, and is empty if the import takes all databases.
@@ -23,7 +23,10 @@ pub(in crate::import) fn check(source: &Source, imported: &[u64], args: &ImportA
         }
         let is_missed =
             |(user, database): &&Writer| is_imported(database) && !args.fence_users.contains(user);
-        if let Some((user, database)) = Session::open(source)?.writers()?.iter().find(is_missed) {
+        let writers = Session::open(source)?.writers().map_err(|error| {
+            format!("{error}. If no other user writes to the imported keys, add --accept-loss writes")
+        })?;
+        if let Some((user, database)) = writers.iter().find(is_missed) {
             return Err(format!(
                 "a client of the user {user:?} is using database {database} of {source}, and could still write \
                  to it (see CLIENT LIST). Add that user to --fence-users, or close its connections. If it \
@@ -52,7 +55,13 @@ impl Session<'_> {
         let active = |line: &str| {
             let field = |name| line.split(' ').find_map(|pair| pair.strip_prefix(name));
             let user = field("user=").unwrap_or("default");
-            commands.uses_keys(field("cmd=")?).then_some((user.to_string(), field("db=")?.parse().ok()?))
+            let (database, command) = (field("db=")?.parse().ok()?, field("cmd=")?);
+            // Replicas, Sentinels and monitors are in database 0 too, so there, only an application's
+            // last command gives it away. That may be its pool's health check.
+            let is_sentinel = field("name=").is_some_and(|name| name.starts_with("sentinel-"));
+            let is_health_check = command == "ping" && field("flags=") == Some("N") && !is_sentinel;
+            let is_in_use = database != 0 || is_health_check || commands.uses_keys(command);
+            is_in_use.then_some((user.to_string(), database))
         };
         let clients = text(self.call(&["CLIENT", "LIST"])?);
         let mut writers = BTreeSet::new();
