@@ -83,7 +83,9 @@ impl ReadIndex {
         };
         if let Some(round) = response.entries.first() {
             let writes = response.context.as_chunks().0.iter().take(ASKED_KEYS_MAX).map(decode).collect();
-            self.reads.on_reached(&round.data, ClusterTime(response.origin_ms), &writes);
+            // During a rolling upgrade, the leader may only tell when it answered.
+            let at = if response.origin_ms == 0 { response.clock } else { ClusterTime(response.origin_ms) };
+            self.reads.on_reached(&round.data, at, &writes);
         }
     }
 

@@ -185,7 +185,12 @@ fn a_slow_round_reports_when_it_reached_the_leader() {
     let (term, index) = (request.term, follower.replica.status().commit);
     let response = Message { from, to, term, index, ..leader.latest(MessageKind::ReadIndexResponse) };
     assert!(response.clock.0 > reached_at);
-    assert_eq!(clock_of_round(&mut follower, Input::Message(response)), reached_at);
+    assert_eq!(clock_of_round(&mut follower, Input::Message(response.clone())), reached_at);
+
+    follower.request(2, Request::ReadIndex);
+    let entries = follower.latest(MessageKind::ReadIndex).entries;
+    let of_older_leader = Message { entries, origin_ms: 0, ..response };
+    assert_eq!(clock_of_round(&mut follower, Input::Message(of_older_leader)), response.clock.0);
 }
 
 #[test]
