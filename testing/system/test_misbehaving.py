@@ -244,3 +244,21 @@ def test_misbehaving_handshakes(cluster):
             order += [descriptor for descriptor, _ in events]
     assert all(own.recv(1) == hello[:1] for own in newcomers), "some handshakes were refused"
     assert order.index(bystander.socket.fileno()) < len(newcomers) / 2
+
+
+def test_a_pipeline_past_its_deadline_never_overwrites_a_later_write(cluster):
+    """The replies keep flowing, so only the reset of the connection tells the proxy that its client has given up."""
+    cluster.start(1, "--fault-fsync-delay-ms", 20)
+    cluster.start_proxy(*PATIENT, servers=cluster.address(1))
+    early = Connection(cluster.port)
+    # Each `SELECT` waits for the write before it.
+    early.socket.sendall(b"".join(map(encode, [["INCR", "n"], ["SELECT", 0]] * 400 + [["SET", "key", "old"]])))
+    for _ in range(40):
+        early.read()
+    early.replies.close()
+    early.socket.close()
+    wait_for("the barrier", lambda: cluster.proxy_samples("barriers ") == ["pontoon_proxy_barriers 1"])
+    later = Connection(cluster.port)
+    later.call("SET", "key", "new")
+    assert cluster.proxy_samples("cut_pipelines_total") == ["pontoon_proxy_cut_pipelines_total 1"]
+    assert later.call("GET", "key") == b"new"

@@ -43,7 +43,7 @@ use bytes::{Bytes, BytesMut};
 use pontoon_kv::registry::RequestPolicy;
 
 use self::{
-    abandoned_writes::{AbandonedWrites, Arrival, Hangup},
+    abandoned_writes::{AbandonedWrites, Arrival, Hangup, InputActivity},
     client::{Client, UNAUTHENTICATED_BYTES_MAX},
     lane::Lane,
     lanes::Lanes,
@@ -86,6 +86,7 @@ pub struct Relay {
     lanes: Lanes,
     steering: Steering,
     arrival: Arrival,
+    input: InputActivity,
     /// Set once the client has closed its connection.
     hangup: Option<Box<Hangup>>,
 }
@@ -111,6 +112,7 @@ impl Relay {
             lanes: Lanes::new(),
             steering: Steering::default(),
             arrival: Arrival::default(),
+            input: InputActivity::default(),
             hangup: None,
         }
     }
@@ -156,7 +158,9 @@ impl Relay {
 
         // 3. New requests join the lanes. The input limit applies to what remains unparsed, and a
         // blocking command that has only just arrived must end too if its client is leaving.
+        self.input.before_parsing(self.client.buffers().from_client.len(), READ_AHEAD_BYTES, now);
         self.receive_requests(env);
+        self.input.after_parsing(self.client.buffers().from_client.len());
         if !self.is_authenticated() {
             self.limit_input(env);
         }
@@ -225,7 +229,14 @@ impl Relay {
             pops::detect_timeout(&self.lanes, &mut self.client, now);
         }
         self.client.lifecycle_mut().on_input_ended();
-        self.hangup.get_or_insert_with(|| Box::new(Hangup::new(&self.lanes, &self.client, now)));
+        self.hangup.get_or_insert_with(|| Box::new(Hangup::new(&self.lanes, &self.client, &self.input, now)));
+    }
+
+    /// Reports that replies can't be sent to the client. Repeat this after its input has ended.
+    pub fn on_output_failed(&mut self) {
+        if let Some(hangup) = &mut self.hangup {
+            hangup.on_output_failed();
+        }
     }
 
     /// Returns the next step of a drain that started at `began_at`. Call this right after advancing

@@ -140,15 +140,23 @@ fn the_pipeline_of_a_client_that_never_waited_finishes_beside_later_writes() {
 }
 
 #[test]
-fn the_pipeline_of_a_client_that_was_getting_replies_finishes_beside_later_writes() {
-    for (silence_ms, cut_pipelines) in [(0, 0), (95, 0), (100, 1)] {
+fn a_closed_pipeline_finishes_beside_later_writes_unless_its_client_has_timed_out() {
+    // The times since the last reply and the last request, and whether both halves are closed.
+    for (replied_ms, sent_ms, is_gone, cut_pipelines) in
+        [(95, 95, true, 0), (0, 100, true, 1), (95, 1_000, false, 0), (100, 100, false, 1)]
+    {
         let mut script = Script::new();
         script.connect(1);
-        script.send(1, &["INCR n"; 10].join(";"));
-        script.pass(1_000);
+        script.send(1, &["INCR n"; 9].join(";"));
+        script.pass(200);
+        script.send(1, "INCR n");
+        script.pass(sent_ms - replied_ms);
         script.reply(1, ":1");
-        script.pass(silence_ms);
+        script.pass(replied_ms);
         script.close(1);
+        if is_gone {
+            script.parts(1).0.on_output_failed();
+        }
         let mut lines = arrive(&mut script, 2, "DEL m");
         for _ in 0..4 {
             lines.extend([script.pass(125), script.reply(1, ":1")].concat());

@@ -143,6 +143,9 @@ async fn relay_bytes(
         if relay.awaits_pop() {
             read_arrived(relay, reader, is_gone, now).await;
         }
+        if is_gone {
+            relay.on_output_failed();
+        }
         let mut wake_at = proxy.with_router(|router| {
             relay.advance(now, router);
             relay.wake_at(now, router)

@@ -21,8 +21,8 @@ use crate::{
 /// A client that disconnects sooner than this after a request never meant to wait for the reply.
 const WAIT_MIN: Duration = Duration::from_millis(10);
 
-/// A client that disconnects after this long without any reply has timed out. The age of its
-/// requests wouldn't tell, because a long pipeline has old requests even while replies are flowing.
+/// A client that waits this long before it disconnects has timed out. The age of its requests
+/// wouldn't tell, because a long pipeline has old requests even while its client is still sending.
 const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// Time for which an abandoned pipeline may keep later connections waiting.
@@ -75,8 +75,19 @@ enum Wait {
     None,
     /// The client may retry, or it may rely on its pipeline to finish.
     Brief,
+    /// The client had stopped sending, but replies were flowing. Its deadline for the whole pipeline
+    /// has passed, unless it has only closed its sending side.
+    Long,
     /// The client knows that its writes may not have been executed.
     TimedOut,
+}
+
+/// Tracks when a client was last sending. Its requests can't tell, because they are parsed only
+/// when there is room for them.
+#[derive(Debug, Default)]
+pub(super) struct InputActivity {
+    unparsed_bytes: usize,
+    at: Duration,
 }
 
 /// The status of the writes that a closed connection has left behind.
@@ -161,14 +172,29 @@ impl Arrival {
     }
 }
 
+impl InputActivity {
+    /// Looks at the input before it's parsed. From `full_bytes` on, more may be in the socket.
+    #[inline]
+    pub(super) fn before_parsing(&mut self, bytes: usize, full_bytes: usize, now: Duration) {
+        if bytes > self.unparsed_bytes || bytes >= full_bytes {
+            self.at = now;
+        }
+    }
+
+    #[inline]
+    pub(super) fn after_parsing(&mut self, bytes: usize) {
+        self.unparsed_bytes = bytes;
+    }
+}
+
 impl Hangup {
     /// Records that the client has just closed its connection.
-    pub(super) fn new(lanes: &Lanes, client: &Client, now: Duration) -> Hangup {
+    pub(super) fn new(lanes: &Lanes, client: &Client, input: &InputActivity, now: Duration) -> Hangup {
         let replied_at = lanes.iter().map(Lane::progress_at).max().unwrap_or_default();
         let queues = lanes.iter().map(|lane| (lane.queue(), lane.progress_at()));
         let waits = queues
             .chain([(client.inbox(), replied_at)])
-            .flat_map(|(queue, at)| queue.iter().map(move |request| Wait::of(request, at, now)));
+            .flat_map(|(queue, at)| queue.iter().map(move |request| Wait::of(request, input.at, at, now)));
         Hangup {
             closed: Stamp(now, Some(client.id())),
             wait: waits.max().unwrap_or(Wait::None),
@@ -181,7 +207,14 @@ impl Hangup {
 
     /// Records a write that a shared pipeline still had when the client closed.
     pub(super) fn on_shared_write(&mut self, write: &PendingRequest) {
-        self.wait = self.wait.max(Wait::of(write, write.received_at, self.closed.0));
+        self.wait = self.wait.max(Wait::of(write, write.received_at, write.received_at, self.closed.0));
+    }
+
+    /// Records that the client doesn't accept replies either.
+    pub(super) fn on_output_failed(&mut self) {
+        if self.wait == Wait::Long {
+            self.wait = Wait::TimedOut;
+        }
     }
 
     /// Decides whether the client's writes may go on. If so, moves the barriers to their shards.
@@ -286,14 +319,17 @@ impl Hangup {
 }
 
 impl Wait {
-    /// Judges a client by one of its requests, and by the time of the latest reply before it.
-    fn of(request: &PendingRequest, replied_at: Duration, closed_at: Duration) -> Wait {
+    /// Judges a client by one of its requests, its latest input, and the latest reply.
+    fn of(request: &PendingRequest, sent_at: Duration, replied_at: Duration, closed_at: Duration) -> Wait {
+        let has_waited_since = |at: Duration| request.received_at.max(at) + TIMEOUT_MIN <= closed_at;
         if !request.wants_reply || closed_at < request.received_at + WAIT_MIN {
             Wait::None
-        } else if closed_at < request.received_at.max(replied_at) + TIMEOUT_MIN {
-            Wait::Brief
-        } else {
+        } else if has_waited_since(replied_at) {
             Wait::TimedOut
+        } else if has_waited_since(sent_at) {
+            Wait::Long
+        } else {
+            Wait::Brief
         }
     }
 }

@@ -250,6 +250,7 @@ impl World {
         let now = Duration::from_micros(self.now);
         if let Some((relay, _)) = self.proxy().relays.get_mut(&application) {
             relay.on_input_ended(now);
+            relay.on_output_failed();
             self.stop_sharing(application);
             self.schedule(0, Event::Proxy(ProxyEvent::Advance(application)));
         }
