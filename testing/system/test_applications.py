@@ -6,10 +6,12 @@ The tests cover BullMQ, RQ, Celery, Sidekiq, Django's cache, Django Channels, so
 import collections
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -131,9 +133,13 @@ def test_express_session(new_cluster, monkeypatch, proxies):
     monkeypatch.delenv("PONTOON_NETWORK_THREADS")
     cluster = new_cluster("--fault-fsync-delay-ms", 2)
     cluster.bootstrap()
-    cluster.start_proxy()
+    first = cluster.start_proxy()
     other = cluster.port + 10 * (proxies - 1)
     if proxies == 2:
+        if [int(part) for part in re.findall(r"\d+", os.uname().release)] >= [6, 12]:
+            assert re.search(r"se\.slice +: +100000\n", Path(f"/proc/{first.pid}/sched").read_text())
+        # A short slice makes it rare for the read to reach the cluster first, but only a priority rules that out.
+        os.sched_setscheduler(first.pid, os.SCHED_FIFO, os.sched_param(1))
         cluster.spawn("other", [cluster.binary, "proxy", "--servers", cluster.addresses(), "--listen", f"127.0.0.1:{other}"])
         eventually(lambda: Connection(other).call("GET", "ready"))
     run_client("express", "express_session.js", cluster.port, other)
