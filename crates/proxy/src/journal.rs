@@ -162,6 +162,10 @@ impl Journal {
         self.secret
     }
 
+    pub(crate) fn contains(&self, session: SessionId) -> bool {
+        self.used.contains_key(&session)
+    }
+
     /// Whether a successor would have nothing to do.
     pub(crate) fn is_empty(&self) -> bool {
         self.used.is_empty()

@@ -159,18 +159,8 @@ impl Router {
     /// is measured from an arbitrary epoch that the relays must share.
     pub fn step(&mut self, now: Duration, input: Input) {
         let is_close = matches!(input, Input::Close);
-        if is_close && self.requeues() > 0 {
-            let advice = if self.journal.is_empty() {
-                self.counts.failed_requeues += self.requeues() as u64;
-                ""
-            } else {
-                ", unless a proxy starts again on this address"
-            };
-            warn!(
-                pops = self.requeues(),
-                "stopping before pops are requeued: their elements may be lost{advice}"
-            );
-            self.moved_requeues.clear();
+        if is_close {
+            self.give_up_requeues();
         }
         let own = input.connection().map(|connection| connection.shard());
         let is_due = self.tick_at <= now;
@@ -237,7 +227,7 @@ impl Router {
     /// Number of abandoned pops whose elements may still have to be put back. Wait for them before
     /// [`Input::Close`].
     pub fn requeues(&self) -> usize {
-        self.moved_requeues.len() + self.shards().map(|shard| shard.sessions.requeues()).sum::<usize>()
+        self.requeuing_sessions().count()
     }
 
     /// Whether the cluster has a single shard, as far as the proxy knows.
@@ -346,6 +336,30 @@ impl Router {
             Some(Err(error)) => self.map_error = Some(error),
             None => {}
         }
+    }
+
+    fn requeuing_sessions(&self) -> impl Iterator<Item = SessionId> {
+        let moved = self.moved_requeues.iter().map(|(_, session, _)| *session);
+        moved.chain(self.shards().flat_map(|shard| shard.sessions.requeues()))
+    }
+
+    /// Leaves the unfinished requeues to the next proxy. One that the journal lacks has failed: the
+    /// journal was full or missing, or the session has expired.
+    fn give_up_requeues(&mut self) {
+        let recorded = self.requeuing_sessions().filter(|session| self.journal.contains(*session)).count();
+        let failed = self.requeues() - recorded;
+        if recorded > 0 {
+            warn!(
+                pops = recorded,
+                "stopping before pops are requeued: their elements may be lost, unless a proxy starts again \
+                 on this address"
+            );
+        }
+        if failed > 0 {
+            self.counts.failed_requeues += failed as u64;
+            warn!(pops = failed, "stopping before pops are requeued: their elements may be lost");
+        }
+        self.moved_requeues.clear();
     }
 
     fn forward_requeues(&mut self) {

@@ -191,9 +191,9 @@ impl Sessions {
         self.requeues.contains_key(&session)
     }
 
-    /// Number of pops whose requeue has no result yet.
-    pub(crate) fn requeues(&self) -> usize {
-        self.requeues.values().filter(|seq| **seq != FENCE).count()
+    /// The sessions of the pops whose requeue has no result yet.
+    pub(crate) fn requeues(&self) -> impl Iterator<Item = SessionId> {
+        self.requeues.iter().filter(|(_, seq)| **seq != FENCE).map(|(session, _)| *session)
     }
 
     pub(crate) fn is_lent_for(&self, session: SessionId, need: Need) -> bool {

@@ -100,6 +100,29 @@ fn a_recovery_survives_crashes_and_stops() {
 }
 
 #[test]
+fn a_stop_counts_each_requeue_that_the_next_proxy_cannot_complete() {
+    // The first journal has room for only one session.
+    for (words, expired, left) in [(9, None, &[1][..]), (12, Some(2), &[1]), (12, None, &[1, 2])] {
+        let memory = memory(words);
+        let mut script = start(&memory);
+        for worker in [1, 2] {
+            script.connect(worker);
+            script.send(worker, "BRPOP foo 0");
+        }
+        script.expired_session = expired;
+        script.pass(21_000);
+        assert_eq!(script.renewals, 2);
+        script.set(&SERVERS, Server::Waits(Role::Leader));
+        script.close(1);
+        script.close(2);
+        script.router.step(script.now, Input::Close);
+        assert_eq!(script.router.counts().failed_requeues, 2 - left.len() as u64, "{words} {expired:?}");
+        let requeues: Vec<_> = left.iter().map(|session| format!("a < REQUEUE {session} 2")).collect();
+        assert_eq!(start(&memory).requeues, requeues);
+    }
+}
+
+#[test]
 fn a_recovery_follows_a_pop_into_a_new_shard_even_if_it_crashes() {
     let memory = crash_during("BRPOP foo 0");
     let moved = Reply::Error("MOVED 12182 x:1".into());

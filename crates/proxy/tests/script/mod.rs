@@ -80,6 +80,8 @@ pub struct Script {
     pub sessions: u64,
     /// Number of session keepalives that the servers have handled.
     pub renewals: u64,
+    /// The session whose keepalives fail.
+    pub expired_session: Option<u64>,
     /// The requeues that the servers have answered.
     pub requeues: Vec<String>,
     /// The replies to the next requeues, instead of `:1`.
@@ -135,6 +137,7 @@ impl Script {
             connections: BTreeMap::new(),
             sessions: 0,
             renewals: 0,
+            expired_session: None,
             requeues: Vec::new(),
             requeue_replies: VecDeque::new(),
             close_error: None,
@@ -421,10 +424,14 @@ impl Script {
                     reply.extend(self.local_databases.map(Reply::Integer));
                     Reply::Array(reply)
                 }
-                request => {
-                    self.renewals += u64::from(matches!(request, WireRequest::KeepAlive { .. }));
-                    Reply::Ok
+                WireRequest::KeepAlive { sid } => {
+                    self.renewals += 1;
+                    match self.expired_session == Some(sid) {
+                        true => Reply::Error("SESSIONEXPIRED text".into()),
+                        false => Reply::Ok,
+                    }
                 }
+                _ => Reply::Ok,
             });
         }
         replies.into_iter().map(|reply| Input::Reply(connection, reply)).collect()
