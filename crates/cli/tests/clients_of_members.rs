@@ -131,14 +131,27 @@ fn client_kill_waits_for_a_slow_member() {
     assert_eq!(operator.receive(), Some(Reply::Integer(1)));
 }
 
+/// The followers learn of a commit after the leader has replied.
+#[test]
+fn client_kill_accepts_a_user_that_only_some_servers_know() {
+    let cluster = Cluster::start(3, &[]);
+    let mut operator = cluster.connect(cluster.await_leader());
+    wait_until("all servers answer", || operator.ask("CLIENT KILL TYPE pubsub") == Reply::Integer(0));
+    for user in 0..20 {
+        assert_eq!(operator.ask(&format!("ACL SETUSER user{user} on nopass")), Reply::Ok);
+        assert_eq!(operator.ask(&format!("CLIENT KILL USER user{user}")), Reply::Integer(0));
+    }
+    assert_eq!(operator.error_of("CLIENT KILL USER nobody"), "ERR No such user 'nobody'");
+}
+
 #[test]
 fn client_kill_names_the_servers_that_may_still_have_matching_clients() {
     let mut cluster = Cluster::start(3, &[]);
     let leader = cluster.await_leader();
     let other = leader % 3 + 1;
     let mut operator = cluster.connect(leader);
+    wait_until("all servers answer", || operator.ask("CLIENT KILL TYPE pubsub") == Reply::Integer(0));
     operator.ask("ACL SETUSER shop on nopass +@all ~*");
-    wait_until("all servers answer", || operator.ask("CLIENT KILL USER shop") == Reply::Integer(0));
     let mut shop = cluster.connect(leader);
     assert_eq!(shop.ask("AUTH shop any"), Reply::Ok);
     cluster.pause(other);

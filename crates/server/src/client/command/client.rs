@@ -157,7 +157,8 @@ fn kill(words: &[Bytes], state: Option<&mut ConnectionState>, service: &Service)
         match &*text(option) {
             "id" => id = Some(client_id(value, "client-id should be greater than 0")?),
             "type" => kind = Some(subscribers(value)?),
-            "user" if service.users().get(value).is_none() => {
+            // Another member must answer, even if it hasn't learned of a new user yet.
+            "user" if state.is_some() && service.users().get(value).is_none() => {
                 return Err(Reject::Other(format!("ERR No such user '{}'", String::from_utf8_lossy(value))));
             }
             "user" => user = Some(value),
