@@ -65,6 +65,17 @@ fn each_scorer_follows_its_definition() {
     assert_eq!(index.aggregate(best), "1: {best 1}");
 }
 
+/// redisvl's tests of word weights depend on this.
+#[test]
+fn distant_words_are_not_penalized_in_a_knn_query() {
+    let mut index = MemoryIndex::new("t TEXT NOSTEM v VECTOR FLAT 6 TYPE INT8 DIM 2 DISTANCE_METRIC L2");
+    index.insert(1, "t `quick brown fox jumps dog` v 00");
+    for (query, reply) in [("quick dog", "1: 1 0.500"), ("(quick dog)=>[KNN 1 @v $v]", "1: 1 2.000")] {
+        let request = format!("`{query}` SCORER TFIDF WITHSCORES NOCONTENT PARAMS 2 v 00 DIALECT 2");
+        assert_eq!(index.run_every_plan(search, &request), reply, "{query}");
+    }
+}
+
 #[test]
 fn stored_numbers_and_long_sort_values_stay_exact() {
     let mut index = MemoryIndex::new("n NUMERIC g TAG");

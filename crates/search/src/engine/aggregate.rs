@@ -42,7 +42,7 @@ pub fn aggregate(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) ->
     let mut scores = None;
     if options.add_scores {
         let column = builder.columns.add(context, b"__score", Source::Computed)?;
-        scores = Some((column, Scorer::new(context, &request, &query.filter, None)?));
+        scores = Some((column, Scorer::new(context, &request, &query, None)?));
     }
     for clause in options.clauses {
         builder.add(context, clause)?;

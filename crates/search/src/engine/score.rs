@@ -13,11 +13,14 @@ use super::{
     selection::{Keys, Selection},
     slop,
 };
-use crate::{Meter, Needs, Node, Result, Statistics, list, row::Entry};
+use crate::{Meter, Needs, Node, Query, Result, Statistics, list, row::Entry};
 
 pub(super) struct Scorer<'q> {
     query: &'q Node,
     formula: Formula,
+    /// Whether a formula's [penalty](slop) applies. RediSearch measures the distances between a
+    /// query's top-level operands, and the whole filter of a `KNN` query is a single one.
+    penalizes_slop: bool,
     /// What [`Scorer::rescale`] divides by.
     divisor: f64,
     statistics: Statistics,
@@ -33,7 +36,7 @@ impl<'q> Scorer<'q> {
     pub(super) fn new(
         context: &mut Context,
         request: &Request,
-        query: &'q Node,
+        Query { filter: query, knn, .. }: &'q Query,
         keys: Option<&Keys>,
     ) -> Result<Option<Self>> {
         let formula = request.formula;
@@ -43,6 +46,7 @@ impl<'q> Scorer<'q> {
         Ok(Some(Scorer {
             query,
             formula,
+            penalizes_slop: knn.is_none(),
             divisor: if formula == Formula::Bm25Tanh { request.tanh_factor as f64 } else { 1.0 },
             statistics: context.index.statistics()?,
             sample_size: SampleSize::new(query, keys),
@@ -114,7 +118,8 @@ impl<'q> Scorer<'q> {
         if norm == 0.0 {
             return Ok(0.0);
         }
-        Ok(defined(context.schema.score * sum / norm / slop::penalty(context, self.query, id)?))
+        let penalty = if self.penalizes_slop { slop::penalty(context, self.query, id)? } else { 1.0 };
+        Ok(defined(context.schema.score * sum / norm / penalty))
     }
 
     fn score_node(&mut self, context: &mut Context, node: &Node, id: u64, length: u32) -> Result<f64> {

@@ -37,7 +37,7 @@ pub fn search(index: &mut dyn Index, schema: &Schema, arguments: &[Bytes]) -> Re
     let distances = Columns::distances(context, &query)?;
     let sort = options.sort_source(context, &distances)?;
     let columns = options.columns(context, distances)?;
-    let mut scorer = Scorer::new(context, &request, &query.filter, options.keys.as_ref())?;
+    let mut scorer = Scorer::new(context, &request, &query, options.keys.as_ref())?;
 
     let mut selection =
         Selection::open(context, &query, options.keys, sort.iter().map(|(source, _)| source))?;

@@ -81,7 +81,7 @@ const LEVEL_3: Rules = Rules { release: "0.3.0", revision: Some(1), bloom_filter
 
 const LEVEL_4: Rules = Rules {
     release: "0.3.0",
-    revision: Some(1),
+    revision: Some(2),
     empty_categories: true,
     records_overdue_keys: true,
     reserves_expiry_stream: true,
