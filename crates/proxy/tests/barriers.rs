@@ -172,6 +172,32 @@ fn a_closed_pipeline_finishes_beside_later_writes_unless_its_client_has_timed_ou
 }
 
 #[test]
+fn a_client_can_time_out_on_a_write_that_its_paused_relay_has_not_parsed() {
+    // Only the first client has waited for a reply.
+    for (waited_ms, mode, unread_bytes, cut_pipelines) in
+        [(100, "ON", 0, 1), (0, "ON", 0, 0), (100, "OFF", 0, 0), (100, "ON", 16 << 20, 0)]
+    {
+        let mut script = Script::new();
+        script.connect(1);
+        script.send(1, &format!("CLIENT REPLY {mode}"));
+        if unread_bytes > 0 {
+            script.stop_reading(1, unread_bytes);
+        }
+        script.parts(1).0.set_paused(true);
+        assert_eq!(script.send(1, "INCR n"), NOTHING);
+        script.pass(waited_ms);
+        script.close(1);
+        let lines = [arrive(&mut script, 2, "DEL n"), script.pass(600)].concat();
+        assert!(lines.contains(&"a < WRITE 1 1 1 DEL n".to_string()), "{lines:?}");
+        assert_eq!(script.router.counts().cut_pipelines, cut_pipelines, "{waited_ms} {mode} {unread_bytes}");
+
+        script.parts(1).0.buffers().to_client.clear();
+        script.parts(1).0.set_paused(false);
+        assert_eq!(script.close(1).concat().contains("INCR n"), cut_pipelines == 0);
+    }
+}
+
+#[test]
 fn only_a_limited_number_of_closed_pipelines_go_on_unordered() {
     let mut script = Script::new();
     for round in 1..=2 {

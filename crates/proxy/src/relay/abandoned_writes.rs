@@ -13,7 +13,7 @@ use super::{
     request::PendingRequest,
 };
 use crate::{
-    Router,
+    Buffers, Router,
     barriers::{Barrier, Stamp},
     router::Shard,
 };
@@ -185,6 +185,14 @@ impl InputActivity {
     pub(super) fn after_parsing(&mut self, bytes: usize) {
         self.unparsed_bytes = bytes;
     }
+
+    /// Returns the arrival time of input that a paused relay hasn't parsed, if the client has read
+    /// all replies and expects more.
+    fn awaited_since(&self, client: &Client) -> Option<Duration> {
+        let Buffers { from_client, to_client } = client.buffers();
+        let is_unchanged = !from_client.is_empty() && from_client.len() == self.unparsed_bytes;
+        (is_unchanged && to_client.is_empty() && client.intake().wants_replies()).then_some(self.at)
+    }
 }
 
 impl Hangup {
@@ -194,7 +202,8 @@ impl Hangup {
         let queues = lanes.iter().map(|lane| (lane.queue(), lane.progress_at()));
         let waits = queues
             .chain([(client.inbox(), replied_at)])
-            .flat_map(|(queue, at)| queue.iter().map(move |request| Wait::of(request, input.at, at, now)));
+            .flat_map(|(queue, at)| queue.iter().map(move |request| Wait::of(request, input.at, at, now)))
+            .chain(input.awaited_since(client).map(|at| Wait::since(at, at, replied_at, now)));
         Hangup {
             closed: Stamp(now, Some(client.id())),
             wait: waits.max().unwrap_or(Wait::None),
@@ -321,8 +330,15 @@ impl Hangup {
 impl Wait {
     /// Judges a client by one of its requests, its latest input, and the latest reply.
     fn of(request: &PendingRequest, sent_at: Duration, replied_at: Duration, closed_at: Duration) -> Wait {
-        let has_waited_since = |at: Duration| request.received_at.max(at) + TIMEOUT_MIN <= closed_at;
-        if !request.wants_reply || closed_at < request.received_at + WAIT_MIN {
+        match request.wants_reply {
+            true => Wait::since(request.received_at, sent_at, replied_at, closed_at),
+            false => Wait::None,
+        }
+    }
+
+    fn since(received_at: Duration, sent_at: Duration, replied_at: Duration, closed_at: Duration) -> Wait {
+        let has_waited_since = |at: Duration| received_at.max(at) + TIMEOUT_MIN <= closed_at;
+        if closed_at < received_at + WAIT_MIN {
             Wait::None
         } else if has_waited_since(replied_at) {
             Wait::TimedOut

@@ -89,6 +89,11 @@ impl Intake {
         self.received_at
     }
 
+    /// Whether the next request gets a reply, unless it changes the reply mode.
+    pub(crate) fn wants_replies(&self) -> bool {
+        self.reply_mode == ReplyMode::On
+    }
+
     /// The server that hosts the target of the latest `REDIRECT`. No other server would accept it.
     pub(crate) fn redirect_member(&self) -> Option<u64> {
         self.redirect_member
