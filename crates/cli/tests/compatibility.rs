@@ -2,7 +2,7 @@
 //!
 //! The samples in `compatibility/` never change. Each was written by a build that its name
 //! identifies, and [`recipes`] adds new ones. Levels 1, 2 and 3 are commits b5527302, de2a1917 and
-//! 7b32bd6a, and level 4 is the commit that added its samples.
+//! 7b32bd6a, and level 4 is the latest commit that wrote its samples.
 //!
 //! - `<level>-log`: a directory after `kill -9` with every type in its log, the same after a clean
 //!   stop, a backup, an archive, and the replies that they must give.
