@@ -18,7 +18,7 @@ use std::{
     cell::Cell,
 };
 
-use mimalloc::MiMalloc;
+use mimalloc::{MiMalloc, sys};
 
 /// Blocks of at least this size come from the operating system. The limit is high, because new
 /// pages cost time: with a limit below 2 MiB, the throughput of reads of 2 MiB values fell to 60%.
@@ -33,31 +33,27 @@ thread_local! {
     static UNTRIMMED_BYTES: Cell<usize> = const { Cell::new(0) };
 }
 
-#[expect(unsafe_code, reason = "functions of mimalloc that its crate links, but doesn't export")]
-// SAFETY: these are the signatures in `mimalloc.h`. Any thread may call the functions at any time.
-unsafe extern "C" {
-    /// Returns a block that is aligned like a pointer, or null. The crate's `alloc` takes any
-    /// alignment, which costs about 25 instructions more.
-    safe fn mi_malloc(bytes: usize) -> *mut u8;
-
-    /// Takes back the blocks of this thread's heap that other threads have freed. With `force`,
-    /// returns all free pages to the operating system at once.
-    safe fn mi_collect(force: bool);
-}
-
 pub struct Allocator;
 
 impl Allocator {
     /// Sets up the memory allocation of this process. Call this first in `main`.
     pub fn set_up() {
         pontoon_os::return_large_blocks(LARGE_BYTES);
+        // While mimalloc expects huge pages, it only returns free ranges that cover a whole one.
+        mimalloc::option_set_enabled(sys::mi_option_allow_thp, false);
+        // With the default of 1,000 ms, a stream of long values keeps tens of megabytes resident.
+        mimalloc::option_set(sys::mi_option_purge_delay, 10);
+        // One thread fills the cache, and others evict its records. A page that the first thread
+        // owns is only released when that thread collects, so it owns fewer and collects sooner.
+        mimalloc::option_set(sys::mi_option_page_max_reclaim, 0);
+        mimalloc::option_set(sys::mi_option_generic_collect, 1000);
     }
 
     /// Releases the blocks of this thread that other threads have freed. A thread that has stopped
     /// allocating must call this now and then.
     pub fn collect() {
         // Without force, the freed pages may stay resident while the thread is idle.
-        mi_collect(true);
+        mimalloc::collect(true);
     }
 }
 
@@ -68,7 +64,7 @@ fn system_for(bytes: usize) -> System {
         UNTRIMMED_BYTES.set(untrimmed_bytes);
     } else {
         UNTRIMMED_BYTES.set(0);
-        mi_collect(true);
+        mimalloc::collect(true);
     }
     System
 }
@@ -81,9 +77,6 @@ fn system_for(bytes: usize) -> System {
 // allocator. Both allocators uphold the contract.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        if layout.size() < LARGE_BYTES && layout.align() <= align_of::<*mut u8>() {
-            return mi_malloc(layout.size());
-        }
         // SAFETY: passed on unchanged.
         unsafe {
             if layout.size() < LARGE_BYTES {
@@ -162,5 +155,29 @@ mod tests {
         }
         let zeros = vec![0_u8; 2 * LARGE_BYTES];
         assert!(zeros.iter().all(|byte| *byte == 0), "memory that was requested as zeros");
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn free_blocks_between_used_ones_are_returned() {
+        use std::{fs::File, os::unix::fs::FileExt, process::Command};
+
+        Allocator::set_up();
+        let mut blocks: Vec<_> = (0..400).map(|_| vec![1_u8; 200_000]).collect();
+        let freed: Vec<_> =
+            blocks.iter_mut().step_by(2).map(|block| std::mem::take(block).as_ptr().addr()).collect();
+        Allocator::collect();
+
+        let page_bytes = Command::new("getconf").arg("PAGESIZE").output().unwrap().stdout;
+        let page_bytes: usize = String::from_utf8(page_bytes).unwrap().trim().parse().unwrap();
+        let pages = File::open("/proc/self/pagemap").unwrap();
+        let is_resident = |address: &&usize| {
+            let mut entry = [0; 8];
+            pages.read_exact_at(&mut entry, (*address / page_bytes * 8) as u64).unwrap();
+            u64::from_ne_bytes(entry) >> 63 == 1
+        };
+        // Other tests may have taken some of the blocks again.
+        let resident = freed.iter().filter(is_resident).count();
+        assert!(resident < freed.len() / 2, "{resident} of {} blocks", freed.len());
     }
 }
