@@ -52,7 +52,7 @@ impl World {
         for _ in 0..self.rng.below(4) {
             let library = Library {
                 timeout_us: *self.rng.pick(&[100 * MS, 500 * MS, 2 * SECOND, 10 * SECOND]),
-                pipeline: self.rng.within((1, 3)),
+                pipeline: *self.rng.pick(&[1, 1, 2, 2, 3, 3, 3, 400]),
                 pause_us_max: 300 * MS,
                 greets: self.rng.chance(0.7),
             };
