@@ -1,4 +1,5 @@
-//! Checks that a proxy which can reach a majority serves within a bound, and keeps subscribers.
+//! Checks that a proxy which can reach a majority serves within a bound, keeps subscribers, and
+//! reports its recovery.
 
 use std::time::Duration;
 
@@ -89,7 +90,30 @@ impl World {
         let left = self.applications.subscribers();
         let stay = subscribers.iter().all(|id| left.contains(id));
         ensure!(stay, "a subscriber survives a failover", "{left:?} are left of {subscribers:?}");
+        self.check_recovery()
+    }
+
+    /// Checks that the proxy stops reporting trouble, once the faults and the clients have ended.
+    fn check_recovery(&mut self) -> Result<(), Violation> {
+        let end = self.now + SERVES_WITHIN_US;
+        while let Some(trouble) = self.reported_trouble() {
+            ensure!(self.now < end, "a proxy reports its recovery", "{trouble}");
+            self.run_for(100 * MS)?;
+        }
         Ok(())
+    }
+
+    /// The proxy's problem, or else a sample of its metrics that shows waiting clients.
+    fn reported_trouble(&mut self) -> Option<String> {
+        let now = Duration::from_micros(self.now);
+        let router = &self.proxy().router;
+        // Some runs have so few sessions that the cluster really refuses them, until others expire.
+        let problem = router.problem(now).filter(|problem| !problem.contains("TOOMANYSESSIONS"));
+        let metrics = router.metrics(now, 0, 0);
+        let gauges =
+            ["pontoon_proxy_session_waiters", "pontoon_proxy_barriers", "pontoon_proxy_barrier_waiters"];
+        let mut samples = metrics.lines().filter(|line| gauges.iter().any(|name| line.starts_with(name)));
+        problem.or_else(|| samples.find(|sample| !sample.ends_with(" 0")).map(String::from))
     }
 
     fn read_probe(&mut self) -> Result<Outcome, Violation> {
