@@ -164,8 +164,8 @@ mod tests {
 
         Allocator::set_up();
         let mut blocks: Vec<_> = (0..400).map(|_| vec![1_u8; 200_000]).collect();
-        let freed: Vec<_> =
-            blocks.iter_mut().step_by(2).map(|block| std::mem::take(block).as_ptr().addr()).collect();
+        let freed: Vec<_> = blocks.iter().step_by(2).map(|block| block.as_ptr().addr()).collect();
+        blocks.iter_mut().step_by(2).for_each(|block| *block = Vec::new());
         Allocator::collect();
 
         let page_bytes = Command::new("getconf").arg("PAGESIZE").output().unwrap().stdout;
