@@ -1,8 +1,8 @@
 //! Every version can read the data written by earlier versions.
 //!
 //! The samples in `compatibility/` never change. Each was written by a build that its name
-//! identifies, and [`recipes`] adds new ones. Levels 1, 2 and 3 are commits b5527302, de2a1917 and
-//! 7b32bd6a, and level 4 is the latest commit that wrote its samples.
+//! identifies, and [`recipes`] adds new ones. Levels 1 to 4 are commits b5527302, de2a1917,
+//! 7b32bd6a and 470a9997.
 //!
 //! - `<level>-log`: a directory after `kill -9` with every type in its log, the same after a clean
 //!   stop, a backup, an archive, and the replies that they must give.
