@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, process::Command};
 
 use pontoon_resp::Reply;
 
-use super::{Deployment, NEW, old};
+use super::{Deployment, NEW, OLD_LEVEL, old};
 use crate::{
     archive::Archive,
     support::{Cluster, Ended, proxy::Proxy, run, text},
@@ -46,7 +46,13 @@ impl Deployment {
                     let mut command = Command::new(NEW);
                     command.args(step.split(' ').map(|word| self.expand(word, id)));
                     command.env("PONTOON_SERVERS", self.cluster.address(id)).current_dir(&directory);
-                    let (codes, part) = expected.split_once(' ').unwrap_or((expected.as_str(), ""));
+                    let (codes, part) = match expected.split_once(' ') {
+                        Some(("level", level)) if OLD_LEVEL.0 < level.parse().unwrap() => {
+                            ("1", "feature level")
+                        }
+                        Some(("level", _)) => ("0", ""),
+                        both => both.unwrap_or((expected.as_str(), "")),
+                    };
                     let ended = Ended::of(&mut command);
                     let has_code = codes.split('|').any(|code| code.parse() == Ok(ended.code));
                     assert!(has_code && ended.text().contains(part), "{step}: {ended:?}");
