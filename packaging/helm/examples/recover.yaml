@@ -14,7 +14,7 @@ spec:
       securityContext: { runAsNonRoot: true, fsGroup: 10001, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: recover
-          image: localhost/pontoon:0.3.0
+          image: localhost/pontoon:0.4.0
           args: [recover, /data, --accept-loss]
           securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: { drop: [ALL] } }
           volumeMounts:

@@ -24,7 +24,7 @@ spec:
       securityContext: { runAsNonRoot: true, fsGroup: 10001, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: restore
-          image: localhost/pontoon:0.3.0
+          image: localhost/pontoon:0.4.0
           args: [restore, "s3://backups/orders", --data, /data]
           envFrom:
             - secretRef: { name: s3 }

@@ -24,7 +24,7 @@ spec:
       securityContext: { runAsNonRoot: true, fsGroup: 10001, seccompProfile: { type: RuntimeDefault } }
       containers:
         - name: restore
-          image: localhost/pontoon:0.3.0
+          image: localhost/pontoon:0.4.0
           # `--keep-users` brings back any passwords that were revoked after this backup. To avoid that,
           # replace it with `--users-from, /backups/NEWER.backup`.
           args: [restore, /backups/NAME.backup, --keep-users, --data, /data]

@@ -7,7 +7,7 @@
 use pontoon_lua::Metering;
 
 /// The rules of each level, starting with level 1.
-pub(super) const LEVELS: &[Rules] = &[LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4];
+pub(super) const LEVELS: &[Rules] = &[LEVEL_1, LEVEL_2, LEVEL_3, LEVEL_4, LEVEL_5];
 
 const LEVEL_1: Rules = Rules {
     release: "0.1.0",
@@ -95,6 +95,8 @@ const LEVEL_4: Rules = Rules {
     inlines_sole_replies: true,
     ..LEVEL_3
 };
+
+const LEVEL_5: Rules = Rules { release: "0.4.0", revision: Some(1), is_frozen: false, ..LEVEL_4 };
 
 /// How a cluster behaves at one feature level.
 ///
