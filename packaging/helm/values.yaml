@@ -17,7 +17,8 @@ shards: []
 # Databases to pin to a single shard, as "DATABASE:SLOT": ["1:0", "2:8192"].
 # Pins are applied just before the first split and can't be changed afterwards.
 pins: []
-# Confirms that pipelines will be ordered only within a slot. Required for the first split if an unpinned database has keys.
+# Confirms that pipelines will be ordered only within a slot. Required for the first split if it spreads any
+# database, even an empty one. Database 0 is spread unless you pin it.
 acceptReordering: false
 # The first split also pins each empty database other than 0. Set this to spread them across the shards instead.
 spread: false

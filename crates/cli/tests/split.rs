@@ -7,7 +7,7 @@ use pontoon_resp::{
 };
 
 use crate::support::{
-    Cluster, Process, bulk, eventually, pontoon,
+    Cluster, Process, Terminal, bulk, eventually, pontoon,
     proxy::Proxy,
     text,
     tokens::{append_tokens, clerk},
@@ -149,8 +149,9 @@ fn an_unanswered_cut_blocks_writes_only_temporarily() {
 #[test]
 fn a_refused_or_canceled_split_changes_nothing() {
     let mut cluster = Cluster::start_some(1, 2, &[]);
-    let split =
-        |cluster: &Cluster, args: &[&str]| cluster.run_at(1, &[&["split", "--shard", "0"], args].concat());
+    let split = |cluster: &Cluster, args: &[&str]| {
+        cluster.run_at(1, &[&["split", "--shard", "0", "--accept-reordering"], args].concat())
+    };
     split(&cluster, &[]).expect(1, &["pontoon config cluster-mode strict"]);
     cluster.run_at(1, &["config", "cluster-mode", "strict"]).expect(0, &[]);
     split(&cluster, &[]).expect(1, &["has only 0 of 1", "--for-split"]);
@@ -175,9 +176,52 @@ fn a_refused_or_canceled_split_changes_nothing() {
     assert_eq!(cluster.connect(1).ask("SET a a"), Reply::Ok);
 
     cluster.restart(2);
-    split(&cluster, &["--at", "100", "--accept-reordering"])
-        .expect(0, &["shard 0 has 0-99, shard 100 has 100-16383"]);
+    split(&cluster, &["--at", "100"]).expect(0, &["shard 0 has 0-99, shard 100 has 100-16383"]);
     assert_eq!(cluster.connect(2).ask("GET a"), bulk("a"));
+}
+
+#[test]
+fn no_database_is_spread_without_consent_even_if_it_is_empty() {
+    let mut cluster = Cluster::start_some(1, 3, &STRICT);
+    cluster.start_for_split(1, &[2]);
+    let split = |flags: &[&str]| cluster.run_at(1, &[&["split", "--shard", "0"], flags].concat());
+    for flags in [&[][..], &["--check"], &["--skip-logins"]] {
+        split(flags).expect(1, &["spread database 0 across", "`pontoon pin 0:0`", "--accept-reordering"]);
+    }
+    assert_eq!(cluster.run_at(1, &["pin"]).stdout.trim(), "");
+    cluster.run_at(1, &["pin", "0:0"]).expect(0, &[]);
+    split(&["--spread"]).expect(1, &["spread databases 1, 2, 3,", "14 and 15 across"]);
+    split(&["--check"]).expect(0, &["will pin the empty databases"]);
+    cluster.run_at(1, &["unpin", "0"]).expect(0, &[]);
+
+    let answer = |keys: &str| {
+        let mut terminal =
+            Terminal::spawn(&mut pontoon(&["split", "--shard", "0", "--servers", &cluster.address(1)]));
+        assert!(terminal.expect("[y/N]").contains("spread database 0 across"));
+        terminal.press(keys);
+        terminal.finish().0
+    };
+    assert_eq!((answer("\n"), map(&cluster, 1).len()), (Some(1), 1));
+    assert_eq!((answer("y\n"), map(&cluster, 1).len()), (Some(0), 2));
+
+    // A later split spreads nothing new.
+    cluster.start_for_split(1, &[3]);
+    cluster.run_at(1, &["split", "--at", "4096"]).expect(0, &["shard 4096 has"]);
+}
+
+#[test]
+fn a_database_that_gets_keys_during_the_checks_needs_consent_too() {
+    let mut cluster = Cluster::start_some(1, 2, &STRICT);
+    cluster.start_for_split(1, &[2]);
+    let mut terminal =
+        Terminal::spawn(&mut pontoon(&["split", "--shard", "0", "--servers", &cluster.address(1)]));
+    terminal.expect("[y/N]");
+    let mut client = cluster.connect(1);
+    assert_eq!([client.ask("SELECT 3"), client.ask("SET a a")], [Reply::Ok, Reply::Ok]);
+    terminal.press("y\n");
+    assert!(terminal.expect("[y/N]").contains("spread databases 0 and 3 across"));
+    terminal.press("n\n");
+    assert_eq!((terminal.finish().0, map(&cluster, 1).len()), (Some(1), 1));
 }
 
 #[test]
@@ -227,7 +271,7 @@ fn a_check_refuses_libraries_that_shards_cannot_share() {
             format!("#!lua name={name}\nredis.register_function('{name}', function() end){padding}");
         assert_eq!(client.call(&["FUNCTION", "LOAD", &library]), bulk(&name));
     }
-    let check = || cluster.run_at(1, &["split", "--at", "8192", "--check"]);
+    let check = || cluster.run_at(1, &["split", "--at", "8192", "--accept-reordering", "--check"]);
     check().expect(1, &["limited to 8 MiB"]);
     assert_eq!(client.ask("FUNCTION DELETE l8"), Reply::Ok);
     check().expect(0, &["ready to split"]);
@@ -241,8 +285,14 @@ fn a_split_is_withdrawn_if_a_new_server_rejects_logins() {
     cluster.kill(2);
     begin(&cluster, 1);
     await_phase(&cluster, 1, "copying");
-    let mut split =
-        Process::spawn(&mut pontoon(&["split", "--at", "8192", "--servers", &cluster.address(1)]));
+    let mut split = Process::spawn(&mut pontoon(&[
+        "split",
+        "--at",
+        "8192",
+        "--accept-reordering",
+        "--servers",
+        &cluster.address(1),
+    ]));
     await_phase(&cluster, 1, "none");
     cluster.restart(2);
     await_child(&cluster, &[2]);

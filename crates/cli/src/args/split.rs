@@ -21,8 +21,8 @@ server. Keep the command running: the split continues after Ctrl-C, but those lo
 checked. If a shard already starts at the --at slot, the command succeeds without changing anything.
 
 Examples:
-  pontoon split --shard 0 --check
-  pontoon split --shard 0
+  pontoon split --shard 0 --accept-reordering --check
+  pontoon split --shard 0 --accept-reordering
   pontoon split --at 12288
   pontoon split --shard 0 --cancel")]
 pub struct SplitArgs {
@@ -40,7 +40,7 @@ pub struct SplitArgs {
     #[arg(long, conflicts_with_all = ["cancel", "skip_logins"])]
     pub check: bool,
     /// Accept that pipelines preserve order only within a slot, except in pinned databases.
-    /// Required for the first split if an unpinned database contains keys
+    /// Without this, the first split asks before it spreads any database, even an empty one
     #[arg(long)]
     pub accept_reordering: bool,
     /// Don't pin the empty databases at the first split. They then behave like Redis Cluster, and

@@ -1,13 +1,15 @@
-//! Asks the user before a command reduces the cluster's fault tolerance.
+//! Asks the user before a command reduces the cluster's fault tolerance or its guarantees.
 
 use std::io::{self, IsTerminal, Write};
 
 use pontoon_cli_support::terminal::failure::Failure;
 
-/// Asks the user, and fails if the answer isn't yes.
-pub(super) fn confirm(question: &str) -> Result<(), Failure> {
-    if !io::stdin().is_terminal() {
-        return Err(Failure::new(format_args!("nothing was changed: {question} confirm with --yes")));
+/// Asks the user, and fails if the answer isn't yes. Without a terminal, it fails and names the
+/// `flag` that answers the question.
+pub(super) fn confirm(question: &str, flag: &str) -> Result<(), Failure> {
+    // Nobody would see a question on a redirected stderr.
+    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        return Err(unconfirmed(question, flag));
     }
     let mut answer = String::new();
     let asked =
@@ -16,4 +18,9 @@ pub(super) fn confirm(question: &str) -> Result<(), Failure> {
         Ok(_) if answer.trim().eq_ignore_ascii_case("y") => Ok(()),
         _ => Err(Failure::new("nothing was changed")),
     }
+}
+
+/// The failure of a command that can't ask its question.
+pub(super) fn unconfirmed(question: &str, flag: &str) -> Failure {
+    Failure::new(format_args!("nothing was changed: {question} confirm with {flag}"))
 }

@@ -46,7 +46,7 @@ fn drain_shard(shard: &Shard, id: Option<u64>, yes: bool, timeout: Duration) -> 
     };
     let is_voter = |member: &&Member| member.role == MemberRole::Voter;
     if !yes && servers.iter().any(is_voter) && members.iter().filter(is_voter).count() < 3 {
-        confirm("there is no quorum without this server, so requests will fail until it's back:")?;
+        confirm("there is no quorum without this server, so requests will fail until it's back:", "--yes")?;
     }
     let ids: Vec<u64> = servers.iter().map(|server| server.id).collect();
     for id in ids {

@@ -20,7 +20,7 @@ pub fn remove_server(args: RemoveServerArgs) -> Result<(), Failure> {
     let members = cluster.members()?;
     find_member(&members, id)?;
     if leaves_two(&members, id) && !yes {
-        confirm("only two voters would remain, and writes would need both: add a server first, or")?;
+        confirm("only two voters would remain, and writes would need both: add a server first, or", "--yes")?;
     }
     cluster.call(&["PONTOON", "REMOVE", &id.to_string()])?;
     output::print_line(format_args!("server {id} is leaving"));

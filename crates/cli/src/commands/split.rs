@@ -1,6 +1,7 @@
 //! `pontoon split`: starts a shard split and reports its progress. The servers do the actual work.
 
 mod check;
+mod databases;
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,6 @@ use pontoon_admin::{Member, MemberRole, ServerStatus};
 use pontoon_cli_support::{
     remote::{
         access::Access,
-        import::used_databases,
         info::{ANSWER_TIMEOUT, Probe, STATUS},
         polling::{Unmet, wait_until},
         shards::{self, Shard},
@@ -19,10 +19,10 @@ use pontoon_cli_support::{
         progress::{Progress, Unit},
     },
 };
-use pontoon_kv::Database;
 use pontoon_resp::cluster::{ShardId, Slot, SlotRange};
 
-use super::{admin_client::AdminClient, pins};
+use self::databases::Databases;
+use super::admin_client::AdminClient;
 use crate::args::SplitArgs;
 
 /// Timeout for each request.
@@ -61,11 +61,13 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
     let at = args.at.or(in_progress).or(shard.slots.middle()).ok_or_else(|| {
         Failure::new("nothing was done, because the shard has only one slot: use more hash tags")
     })?;
+    let mut databases = Databases::default();
+    let mut prepare = |shard: &Shard| {
+        check::run(shard, at, &args, &mut databases, deadline)?;
+        databases.pin(shard, args.check)
+    };
     if in_progress.is_none() {
-        check::run(&shard, at, &args, deadline)?;
-        if shard.is_unsharded() && !args.spread {
-            pin_empty_databases(&shard, args.check)?;
-        }
+        prepare(&shard)?;
     } else if args.check {
         return Err(Failure::new(
             "the shard is already being split: wait for the split to finish, or use --cancel",
@@ -75,35 +77,10 @@ pub fn run(args: SplitArgs) -> Result<(), Failure> {
         return Ok(());
     }
     while attempt(&mut shard, at, &args, deadline)? == Attempt::Withdrawn {
-        check::run(&shard, at, &args, deadline)?;
+        prepare(&shard)?;
     }
     let (lower, upper) = shard.slots.split(at).expect("the servers have checked the slot");
     print_result(lower, upper);
-    Ok(())
-}
-
-/// Pins the databases that nobody uses yet, because the first split is the last chance. Database 0
-/// stays spread, since it's the only one that most cluster clients can use.
-fn pin_empty_databases(shard: &Shard, is_dry_run: bool) -> Result<(), Failure> {
-    let mut parent = client(shard);
-    let pinned = parent.current_status()?.pins;
-    let used = used_databases(parent.call(&["INFO", "keyspace"])?);
-    let is_spare = |database: &u8| pinned.get(*database).is_none() && !used.contains(&u64::from(*database));
-    let spare: Vec<u8> = (1..Database::COUNT).filter(is_spare).collect();
-    if spare.is_empty() {
-        return Ok(());
-    }
-    let new = pins::evenly(&spare);
-    if is_dry_run {
-        output::print_line(format_args!(
-            "the split will pin the empty databases, unless you add --spread: {new}"
-        ));
-        return Ok(());
-    }
-    for (database, slot) in new.iter() {
-        parent.call(&["PONTOON", "PIN", &database.to_string(), &slot.to_string()])?;
-    }
-    output::print_line(format_args!("pinned the empty databases: {new}"));
     Ok(())
 }
 

@@ -9,11 +9,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use pontoon_admin::{Member, MemberRole, ServerStatus, name_all};
+use pontoon_admin::{Member, MemberRole, ServerStatus};
 use pontoon_cli_support::{
     remote::{
         access::Access,
-        import::used_databases,
         info::{Row, answers, ask_all},
         polling::{Unmet, wait_until},
         shards::Shard,
@@ -26,15 +25,21 @@ use pontoon_cli_support::{
 };
 use pontoon_resp::cluster::Slot;
 
-use super::client;
-use crate::{args::SplitArgs, commands::pins};
+use super::{client, databases::Databases};
+use crate::args::SplitArgs;
 
 /// Long enough for several login attempts, and for the servers to forget a proxy that has exited.
 const VISITS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Succeeds if the split can start. With `--check`, also prints the logins that were confirmed.
-pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) -> Result<(), Failure> {
-    check_shard(shard, at, args)?;
+pub(super) fn run(
+    shard: &Shard,
+    at: Slot,
+    args: &SplitArgs,
+    databases: &mut Databases,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    check_shard(shard, at, args, databases)?;
     if args.skip_logins {
         return Ok(());
     }
@@ -47,7 +52,7 @@ pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) 
         .map_err(|unmet| unmet.into_failure(|reason| format!("nothing was done, because {reason}")))?;
     drop(progress);
     // The shard may have changed during the wait.
-    check_shard(shard, at, args)?;
+    check_shard(shard, at, args, databases)?;
     if args.check {
         output::print_line(format_args!(
             "ready to split shard {} at slot {at}; logged in to each new server: this command{}",
@@ -58,24 +63,9 @@ pub(super) fn run(shard: &Shard, at: Slot, args: &SplitArgs, deadline: Instant) 
     Ok(())
 }
 
-fn check_shard(shard: &Shard, at: Slot, args: &SplitArgs) -> Result<(), Failure> {
-    let mut parent = client(shard);
-    let status = parent.current_status()?;
-    if shard.is_unsharded() && !args.accept_reordering {
-        let used = used_databases(parent.call(&["INFO", "keyspace"])?).into_iter().flat_map(u8::try_from);
-        let spread: Vec<u8> = used.filter(|database| status.pins.get(*database).is_none()).collect();
-        if !spread.is_empty() {
-            return Err(Failure::new(format_args!(
-                "nothing was done, because the first split would spread the keys of {} across \
-                 shards. Pipelines would then preserve order only within a slot: after `SET job:1` and \
-                 `LPUSH queue`, a worker may not find the job yet. Add --accept-reordering, or first run \
-                 `{}`",
-                name_all("database", &Vec::from_iter(&spread)),
-                pins::suggestion(&spread)
-            )));
-        }
-    }
-    parent.call(&["PONTOON", "SPLIT", &at.to_string(), "CHECK"])?;
+fn check_shard(shard: &Shard, at: Slot, args: &SplitArgs, databases: &mut Databases) -> Result<(), Failure> {
+    databases.review(shard, args)?;
+    client(shard).call(&["PONTOON", "SPLIT", &at.to_string(), "CHECK"])?;
     Ok(())
 }
 
