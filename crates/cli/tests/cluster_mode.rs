@@ -4,7 +4,9 @@ use std::thread;
 
 use pontoon_resp::Reply;
 
-use crate::support::{Cluster, array, bulk, eventually, http_get, text, wait_until};
+use crate::support::{
+    Cluster, Connection, array, bulk, eventually, http_get, proxy::Proxy, text, wait_until,
+};
 
 /// The ports that a server lists in `CLUSTER SLOTS`, starting with the master's.
 fn ports(cluster: &Cluster, id: usize) -> Option<Vec<u16>> {
@@ -129,6 +131,78 @@ fn a_strict_server_redirects_its_clients_before_it_stops() {
     let mut client = cluster.connect(leader);
     cluster.kill(cluster.running().into_iter().find(|id| *id != leader).unwrap());
     assert!(client.error_of("GET a").starts_with("CLUSTERDOWN not executed"));
+}
+
+/// Connects to a server, and sends these requests.
+fn introduce(cluster: &Cluster, id: usize, handshake: &[&str]) -> Connection {
+    let mut client = cluster.connect(id);
+    for request in handshake {
+        let reply = client.ask(request);
+        assert!(!matches!(reply, Reply::Error(_)), "{request}: {reply:?}");
+    }
+    client
+}
+
+#[test]
+fn only_cluster_clients_are_redirected_before_a_lenient_server_stops() {
+    // This also asks for the slot map, as a cluster client without a library name would.
+    let mut cluster = start_in_mode("yes", &[]);
+    let leader = cluster.await_leader();
+    let mut client = introduce(&cluster, leader, &["ACL SETUSER other on nopass ~* +@all"]);
+    let mut blocked = cluster.connect(leader);
+    blocked.send(b"BLPOP b 0\r\n").unwrap();
+    wait_until("the client waits", || cluster.has_blocked_client(leader));
+    let handshakes = ["CLIENT SETINFO LIB-NAME plain", "AUTH other any", "SELECT 1", "ROLE", "PONTOON ID"];
+    let mut others = handshakes.map(|handshake| (handshake, introduce(&cluster, leader, &[handshake])));
+    let proxy = Proxy::start(&cluster, &[]);
+    let mut proxied = proxy.connect();
+    thread::scope(|scope| {
+        scope.spawn(|| cluster.terminate(leader));
+        let Some(Reply::Error(moved)) = blocked.receive() else { panic!("no redirect") };
+        let address = moved.strip_prefix("MOVED 3300 ").unwrap_or_else(|| panic!("{moved}"));
+        for (handshake, other) in &mut others {
+            assert_eq!(other.ask("SET a other"), Reply::Ok, "after {handshake}");
+        }
+        assert_eq!(client.error_of("SET a cluster"), format!("MOVED 15495 {address}"));
+        assert_eq!(proxied.ask("GET a"), bulk("other"));
+        drop((client, blocked));
+    });
+}
+
+#[test]
+fn a_cluster_client_is_still_recognized_after_the_other_servers_have_restarted() {
+    let mut cluster = start_in_mode("yes", &[]);
+    let leader = cluster.await_leader();
+    let followers: Vec<usize> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
+    let name = "CLIENT SETINFO LIB-NAME clustered";
+    drop(introduce(&cluster, followers[0], &[name, "CLUSTER SHARDS"]));
+    for id in followers {
+        cluster.terminate(id);
+        cluster.restart(id);
+        cluster.await_caught_up(id);
+    }
+    let mut blocked = introduce(&cluster, leader, &[name]);
+    blocked.send(b"BLPOP b 0\r\n").unwrap();
+    wait_until("the client waits", || cluster.has_blocked_client(leader));
+    thread::scope(|scope| {
+        scope.spawn(|| cluster.terminate(leader));
+        let reply = blocked.receive();
+        assert!(matches!(&reply, Some(Reply::Error(error)) if error.starts_with("MOVED 3300 ")), "{reply:?}");
+        drop(blocked);
+    });
+}
+
+#[test]
+fn nobody_is_redirected_if_no_client_has_asked_for_the_slot_map() {
+    let mut cluster = Cluster::start(3, &["--cluster-mode", "yes"]);
+    let leader = cluster.await_leader();
+    let mut client = introduce(&cluster, leader, &["SET a b"]);
+    thread::scope(|scope| {
+        scope.spawn(|| cluster.terminate(leader));
+        while let Some(reply) = client.try_call(&["GET", "a"]) {
+            assert!(!matches!(&reply, Reply::Error(error) if error.starts_with("MOVED")), "{reply:?}");
+        }
+    });
 }
 
 /// The tag `{b}` hashes to slot 3300, and `{a}` to 15495.

@@ -201,6 +201,7 @@ impl Server {
         }
         runtime.spawn(announce_leaders(service.clone()));
         runtime.spawn(expire_caches(service.clone()));
+        runtime.spawn(service.cluster_clients.clone().share(service.members.clone()));
         runtime.spawn(service.diagnostics.archive.clone().run());
         let sampled = service.clone();
         runtime.spawn(service.diagnostics.clone().collect_samples(sampler, move || sampled.client_port()));

@@ -98,6 +98,8 @@ pub(crate) struct Activity {
     pub(crate) memory_bytes: usize,
     /// Set if the client can move to another server.
     pub(crate) endpoint: Option<Endpoint>,
+    /// False if the connection is known not to belong to a Redis Cluster client.
+    pub(crate) may_be_cluster_client: bool,
     /// The flags of `CLIENT TRACKING`, and the reply to `CLIENT GETREDIR`.
     pub(crate) tracking: (&'static str, i64),
 }
@@ -130,6 +132,7 @@ impl Clients {
             input_bytes: 0,
             memory_bytes: 0,
             endpoint: None,
+            may_be_cluster_client: false,
             tracking: ("", -1),
         };
         let client = Arc::new(ClientInfo {
@@ -251,6 +254,10 @@ impl ClientInfo {
 
     pub(crate) fn is_subscriber(&self) -> bool {
         self.activity.lock().subscriptions != [0; 3]
+    }
+
+    pub(crate) fn activity(&self) -> Activity {
+        *self.activity.lock()
     }
 
     pub(crate) fn input_bytes(&self) -> usize {

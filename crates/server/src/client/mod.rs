@@ -13,12 +13,14 @@
 //!   turns the others into commands for the core.
 //! - `state` is the state of one connection, and `service` the state that all of them share.
 //! - `clients` lists all connections, for `CLIENT LIST`.
-//! - `moving` sends clients to another server before a planned shutdown.
+//! - `moving` sends clients to another server before a planned shutdown, and `cluster_clients`
+//!   knows which of them follow redirects.
 //! - `access_log` records refused logins and requests, for `ACL LOG`.
 //! - `permissions` says which keys a user may see.
 
 mod access_log;
 mod clients;
+mod cluster_clients;
 mod command;
 mod connection;
 pub(crate) mod first_users;

@@ -5,7 +5,8 @@
 //! that address, awaits its last replies from this server, and closes the old connection.
 //!
 //! Clients of Redis Cluster move after `-MOVED`. With `cluster-mode strict`, all direct clients get
-//! that for a moment.
+//! that for a moment. With `yes`, standalone clients must keep working, so only the
+//! [recognized](super::cluster_clients) cluster clients do.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -19,7 +20,7 @@ use pontoon_replica::Input;
 use pontoon_resp::{Address, Reply};
 use tokio::time::{Instant, sleep};
 
-use super::service::Service;
+use super::{cluster_clients::Origin, service::Service};
 use crate::core::Successor;
 
 /// How long to wait for clients to leave. An idle redis-py client never does, because it reads the
@@ -31,7 +32,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(20);
 
 /// The server waits at most this long for another leader, to which it can redirect its clients.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which the server answers with `-MOVED`.
+/// The minimum time for which the server answers with `-MOVED`.
 const REDIRECT_TIME: Duration = Duration::from_secs(1);
 
 /// The TTL of a `MOVING` push that includes an address. redis-py uses the address for new
@@ -84,14 +85,23 @@ pub(crate) async fn move_clients(service: Arc<Service>) {
     }
 }
 
-/// With `cluster-mode strict`, hands over leadership, and then redirects the clients to the leader.
+/// In cluster mode, hands over leadership, and then redirects the clients to the leader.
 /// In the other order, a client that asks for the map after `-MOVED` would be sent back here.
 pub(crate) async fn redirect_clients(service: Arc<Service>) {
     let core = &service.core;
     let own = service.settings.node;
+    let mode = core.limits().cluster_mode;
+    if mode == ClusterMode::Yes {
+        service.cluster_clients.exchange(&service.members).await;
+    }
+    let has_clients = match mode {
+        ClusterMode::No => false,
+        ClusterMode::Yes => has_cluster_clients(&service),
+        ClusterMode::Strict => service.clients.len() > 0,
+    };
     let replica = core.status().replica;
     let is_alone = replica.membership.voters.iter().all(|voter| *voter == own);
-    if core.limits().cluster_mode != ClusterMode::Strict || service.clients.len() == 0 || is_alone {
+    if !has_clients || is_alone {
         return;
     }
     if replica.leader == Some(own) && core.try_submit(Input::Transfer(None).into()).is_err() {
@@ -108,7 +118,23 @@ pub(crate) async fn redirect_clients(service: Arc<Service>) {
     tracing::info!(to = address, "redirecting clients");
     service.redirect.get_or_init(|| address);
     core.blocked_clients().wake_all();
+    let end = Instant::now() + MOVE_TIMEOUT;
     sleep(REDIRECT_TIME).await;
+    // A client that knows no other master is stranded if it misses the redirect, and a Laravel
+    // worker polls only every 3 s. In strict mode, waiting would prolong standalone clients' errors.
+    while mode == ClusterMode::Yes && has_cluster_clients(&service) && Instant::now() < end {
+        sleep(CHECK_PERIOD).await;
+    }
+}
+
+/// Whether a cluster client is connected, other than as a subscriber, which can't be redirected.
+fn has_cluster_clients(service: &Service) -> bool {
+    service.clients.list().iter().any(|client| {
+        let activity = client.activity();
+        activity.may_be_cluster_client
+            && !client.is_subscriber()
+            && service.cluster_clients.contains(Origin::of(client, activity.database))
+    })
 }
 
 /// Chooses an address among the answers to `PONTOON READY`. Prefers one with this server's port,

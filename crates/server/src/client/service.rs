@@ -20,6 +20,7 @@ use super::{
     Listener,
     access_log::AccessLog,
     clients::Clients,
+    cluster_clients::ClusterClients,
     command::{self, Adjustable},
     listener::connections_max,
     monitors::Monitors,
@@ -63,6 +64,7 @@ pub struct Service {
     pub(crate) monitors: Arc<Monitors>,
     pub(crate) diagnostics: Arc<Diagnostics>,
     pub(crate) clients: Arc<Clients>,
+    pub(crate) cluster_clients: Arc<ClusterClients>,
     pub(super) stream_addresses: Arc<StreamAddresses>,
     pub(crate) members: Arc<MemberQueries>,
     /// Settings that clients may change (`CONFIG SET`).
@@ -84,7 +86,7 @@ pub struct Service {
     pub(crate) started_at: SystemTime,
     /// The address that clients connect to.
     pub(crate) listen: SocketAddr,
-    /// The address in the `-MOVED` that direct clients get shortly before this server stops.
+    /// The address in the `-MOVED` that clients get shortly before this server stops.
     pub(crate) redirect: OnceLock<String>,
 }
 
@@ -119,6 +121,7 @@ impl Service {
             slow_log: SlowLog::default(),
             monitors: Arc::default(),
             clients: Arc::default(),
+            cluster_clients: Arc::default(),
             stream_addresses: Arc::default(),
             abandoned: Arc::default(),
             places: Mutex::default(),
@@ -281,7 +284,9 @@ impl Service {
     pub(super) async fn answer_members(&self) {
         let answer = |words: &[_]| {
             let figures = self.diagnostics.answer(words, || self.own_slow_requests());
-            figures.or_else(|| command::answer_member(words, self))
+            figures
+                .or_else(|| self.cluster_clients.answer(words))
+                .or_else(|| command::answer_member(words, self))
         };
         self.members.serve(answer).await;
     }

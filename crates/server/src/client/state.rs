@@ -19,6 +19,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     clients::{Activity, ClientInfo},
+    cluster_clients::Origin,
     command::{Reject, admin, is_subscriber, tracking},
     monitors::Monitor,
     moving::Endpoint,
@@ -60,6 +61,9 @@ pub(crate) struct ConnectionState {
     pub(crate) proxy: Option<Box<Proxied>>,
     /// Whether a proxy sends its heartbeats on this connection.
     pub(crate) is_router: bool,
+    /// Set by a request that cluster clients don't send: `ROLE`, with which a Sentinel client checks
+    /// its master, or the `PONTOON ID` of Pontoon's tools.
+    pub(crate) is_standalone: bool,
     pub(crate) command: &'static Spec,
     /// How far back the current request gets messages, if a proxy has delayed that subscription.
     pub(crate) replay_time: Duration,
@@ -164,6 +168,7 @@ impl ConnectionState {
             replies: Replies::On,
             proxy: None,
             is_router: false,
+            is_standalone: false,
             command: &NO_COMMAND,
             replay_time: Duration::ZERO,
             input_bytes: 0,
@@ -290,6 +295,20 @@ impl ConnectionState {
         self.proxy.is_none() && self.service.is_cluster_mode()
     }
 
+    /// Whether the connection probably belongs to a Redis Cluster client.
+    pub(crate) fn is_cluster_client(&self) -> bool {
+        self.may_be_cluster_client() && self.service.cluster_clients.contains(self.origin())
+    }
+
+    /// A client that has asked for `MOVING` is taken for a standalone one, and moved that way.
+    fn may_be_cluster_client(&self) -> bool {
+        self.proxy.is_none() && !self.is_standalone && self.maintenance.is_none()
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        Origin::of(&self.client, self.database)
+    }
+
     /// Redis's name for the mode that the client sees.
     pub(crate) fn mode(&self) -> &'static str {
         if self.sees_cluster() { "cluster" } else { "standalone" }
@@ -341,6 +360,7 @@ impl ConnectionState {
             input_bytes: self.input_bytes,
             memory_bytes,
             endpoint: self.endpoint(),
+            may_be_cluster_client: self.may_be_cluster_client(),
             tracking: tracking::summary(&self.tracking),
         });
     }

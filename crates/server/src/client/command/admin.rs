@@ -198,7 +198,8 @@ fn server_status(_: &[Bytes], state: &mut ConnectionState, service: &Service) ->
 
 /// Identifies the server. No login is required, so that a client can check the identity before it
 /// sends a password.
-fn id(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+fn id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    state.is_standalone = true;
     let members = service.core.members();
     let identity = Identity {
         cluster: members.cluster.id.map(|id| id.to_string()),

@@ -44,7 +44,7 @@ pub(super) fn block(command: Command, waited: Duration, state: &ConnectionState)
         let receiver = receiver.get_or_insert_with(|| state.client.on_blocked());
         match Pin::new(receiver).poll(&mut Context::from_waker(wakeup.waker)) {
             Poll::Ready(reply) => Some(reply.unwrap_or(Reply::NullArray)),
-            Poll::Pending => moved(slot, &state.service).map(reply::error),
+            Poll::Pending => moved(slot, state).map(reply::error),
         }
     };
     Ok(Action::Task(wait_for_data(

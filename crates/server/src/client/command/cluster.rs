@@ -98,6 +98,7 @@ fn map_for_client(state: &ConnectionState, service: &Service) -> Result<Vec<Shar
         );
         needs_one_shard(state.command, state.database, &state.service, &error)?;
     }
+    service.cluster_clients.add(state.origin());
     Ok(shards)
 }
 

@@ -54,7 +54,7 @@ pub(crate) fn interpret(
             Some(user) => action.map(|action| proxy.with_id(envelope, user.principal(), action)),
             None => action,
         },
-        None => action.and_then(|action| redirect(action, service)),
+        None => action.and_then(|action| redirect(action, state)),
     };
     // Only a linearizable request can show that the client's password hadn't been revoked.
     if envelope.is_local && state.is_login_confirmed() {

@@ -157,7 +157,7 @@ fn psubscribe(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Resu
 /// Handles `SSUBSCRIBE`. Slots aren't checked for a proxy, which subscribes on every shard.
 fn ssubscribe(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     if state.sees_cluster() {
-        check_channels(state.command, &words[1..], service)?;
+        check_channels(&words[1..], state, service)?;
         return Ok(pubsub::subscribe_in_slot(&words[1..], permit));
     }
     Ok(pubsub::subscribe(Topic::ShardChannel, &words[1..], state.replay_time, permit))

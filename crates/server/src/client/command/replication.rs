@@ -23,7 +23,8 @@ pub(super) fn asks_for_snapshot(name: &[u8]) -> bool {
     ["sync", "psync", "replconf", "backup"].iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
 }
 
-fn role(_: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+fn role(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
+    state.is_standalone = true;
     let applied = service.core.status().replica.applied.0;
     Ok(Reply::Array(vec![bulk("master"), Reply::Integer(applied.cast_signed()), Reply::Array(Vec::new())]))
 }

@@ -10,7 +10,7 @@ use pontoon_replica::Request;
 use pontoon_resp::cluster::{Moved, Slot};
 
 use super::{Action, Reject};
-use crate::client::service::Service;
+use crate::client::{service::Service, state::ConnectionState};
 
 /// Counts `request` as cross-slot if the keys of `command` are in several slots.
 #[inline]
@@ -52,33 +52,35 @@ pub(super) fn check_slots(command: &Command, limits: &Limits, service: &Service)
 
 /// Counts, refuses or redirects a direct client's request for shard channels as if they were keys.
 pub(super) fn check_channels(
-    request: &'static Spec,
     names: &[Bytes],
+    state: &ConnectionState,
     service: &Service,
 ) -> Result<(), Reject> {
     let command = Command::check_channels(names);
     let limits = service.limits();
-    count_slots(request, &command, &limits, service);
+    count_slots(state.command, &command, &limits, service);
     if limits.cluster_mode == ClusterMode::Strict && names_several_slots(&command, service) {
         return Err(CommandError::CROSS_SLOT.into());
     }
-    moved(Some(Slot::of(&names[0])), service).map_or(Ok(()), |moved| Err(Reject::Moved(moved)))
+    moved(Some(Slot::of(&names[0])), state).map_or(Ok(()), |moved| Err(Reject::Moved(moved)))
 }
 
 /// Redirects a direct client's request if the server is about to stop. `ONCE` is executed as usual,
 /// because `-MOVED` would tell its client that no earlier attempt was executed.
 #[inline]
-pub(super) fn redirect(action: Action, service: &Service) -> Result<Action, Reject> {
-    if service.redirect.get().is_some()
+pub(super) fn redirect(action: Action, state: &ConnectionState) -> Result<Action, Reject> {
+    if state.service.redirect.get().is_some()
         && let Some(Request::Plain(command)) = action.request()
-        && let Some(moved) = moved(command.slot_with(&service.core.pins()), service)
+        && let Some(moved) = moved(command.slot_with(&state.service.core.pins()), state)
     {
         return Err(Reject::Moved(moved));
     }
     Ok(action)
 }
 
-/// The error for a request with this slot, if the server is about to stop.
-pub(super) fn moved(slot: Option<Slot>, service: &Service) -> Option<Moved> {
-    Some(Moved { slot: slot?, address: service.redirect.get()?.clone() })
+/// The error for a request with this slot, if the server is about to stop and redirects this client.
+pub(super) fn moved(slot: Option<Slot>, state: &ConnectionState) -> Option<Moved> {
+    let address = state.service.redirect.get()?;
+    let is_strict = state.service.core.limits().cluster_mode == ClusterMode::Strict;
+    (is_strict || state.is_cluster_client()).then_some(Moved { slot: slot?, address: address.clone() })
 }
