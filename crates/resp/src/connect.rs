@@ -1,23 +1,27 @@
 //! Opens TCP connections to `host:port` addresses. This module needs the feature `connect`.
 //!
-//! Two common faults would otherwise cut a client off from a healthy server:
+//! Three common faults would otherwise cut a client off from a healthy server:
 //!
 //! - **A silent name server** delays every lookup by 5 s, which is longer than most callers wait.
 //!   A lookup therefore outlives its caller, and its result is remembered. The remembered addresses
 //!   are used only while a newer lookup is slow, so a name that has changed is normally followed at
 //!   once.
+//! - **A stopped or failing name server** makes lookups fail at once. The remembered addresses are
+//!   used then, too, as in RFC 8767. Only the answer that the name doesn't exist removes them,
+//!   because they may then belong to someone else.
 //! - **An address that drops packets,** such as a firewalled IPv6 address, would use up the whole
 //!   timeout. A name's addresses are therefore raced, as in RFC 8305 ("Happy Eyeballs").
 
 use std::{
     collections::BTreeMap,
     io::{self, ErrorKind},
-    net::{self, SocketAddr, ToSocketAddrs},
+    net::{self, SocketAddr},
     sync::{Mutex, MutexGuard, PoisonError},
     thread,
     time::Duration,
 };
 
+use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
 use tokio::{
     net::TcpStream,
     runtime,
@@ -25,6 +29,8 @@ use tokio::{
     task::JoinSet,
     time::{Instant, timeout, timeout_at},
 };
+
+use crate::Address;
 
 /// The usual limit for a lookup. It leaves time for the second name server, which resolvers ask if
 /// the first one hasn't answered within 5 s.
@@ -40,7 +46,7 @@ const HEAD_START: Duration = Duration::from_millis(100);
 const NAMES_MAX: usize = 4096;
 
 /// The dialer that uses the operating system's resolver, shared by the whole process.
-pub static DIALER: Dialer = Dialer::new(|address| Ok(address.to_socket_addrs()?.collect()));
+pub static DIALER: Dialer = Dialer::new(look_up);
 
 /// Opens connections, and remembers the addresses of each name.
 #[derive(Debug)]
@@ -51,7 +57,7 @@ pub struct Dialer {
 
 #[derive(Debug, Clone, Default)]
 struct Name {
-    /// The result of the latest successful lookup.
+    /// The result of the latest successful lookup, unless the name has been removed since.
     known: Option<Vec<SocketAddr>>,
     /// The running lookup. All callers share it, so that their retries don't pile up threads.
     lookup: Option<Lookup>,
@@ -64,7 +70,8 @@ struct Lookup {
 }
 
 impl Dialer {
-    /// Creates a dialer that resolves `host:port` with `look_up`, which may block.
+    /// Creates a dialer that resolves `host:port` with `look_up`, which may block. It must fail
+    /// with [`ErrorKind::NotFound`] if and only if the name doesn't exist.
     pub const fn new(look_up: fn(&str) -> io::Result<Vec<SocketAddr>>) -> Dialer {
         Dialer { look_up, names: Mutex::new(BTreeMap::new()) }
     }
@@ -114,7 +121,13 @@ impl Dialer {
         }
     }
 
-    async fn resolve(&'static self, address: &str, limit: Duration) -> io::Result<Vec<SocketAddr>> {
+    /// Returns the addresses of `host:port`, for a client that opens its own connections.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name doesn't exist, or if the lookup fails or takes longer than `limit` and no
+    /// earlier addresses are known.
+    pub async fn resolve(&'static self, address: &str, limit: Duration) -> io::Result<Vec<SocketAddr>> {
         let (mut lookup, known) = self.start_lookup(address)?;
         let mut deadline = Instant::now() + limit;
         if known.is_some() {
@@ -143,14 +156,16 @@ impl Dialer {
         let address = address.to_string();
         // A runtime would wait for its own blocking threads when it ends.
         thread::Builder::new().name("pontoon-lookup".into()).spawn(move || {
-            let result = (self.look_up)(&address).map_err(|error| error.to_string());
+            let result = (self.look_up)(&address);
             let mut names = self.names();
             let name = names.entry(address).or_default();
             name.lookup = None;
-            if let Ok(addresses) = &result {
-                name.known = Some(addresses.clone());
+            match &result {
+                Ok(addresses) => name.known = Some(addresses.clone()),
+                Err(error) if error.kind() == ErrorKind::NotFound => name.known = None,
+                Err(_) => {}
             }
-            sender.send_replace(Some(result));
+            sender.send_replace(Some(result.or_else(|error| name.known.clone().ok_or(error.to_string()))));
         })?;
         let lookup = name.lookup.insert(Lookup { started: Instant::now(), result }).clone();
         Ok((lookup, name.known.clone()))
@@ -159,6 +174,20 @@ impl Dialer {
     fn names(&self) -> MutexGuard<'_, BTreeMap<String, Name>> {
         self.names.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Asks the operating system's resolver.
+fn look_up(address: &str) -> io::Result<Vec<SocketAddr>> {
+    let Address { host, port } = Address::parse(address)
+        .ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "the address must have the form HOST:PORT"))?;
+    let hints = AddrInfoHints { socktype: SockType::Stream.into(), ..AddrInfoHints::default() };
+    let found = getaddrinfo(Some(host), Some(&port.to_string()), Some(hints)).map_err(|error| match error
+        .kind()
+    {
+        LookupErrorKind::NoName | LookupErrorKind::NoData => io::Error::new(ErrorKind::NotFound, error),
+        _ => io::Error::other(error),
+    })?;
+    found.map(|entry| Ok(entry?.sockaddr)).collect()
 }
 
 /// Returns the first connection that opens. Each attempt starts when the previous one has failed or

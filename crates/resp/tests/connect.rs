@@ -68,6 +68,23 @@ fn a_failed_lookup_is_blamed_on_dns() {
 }
 
 #[test]
+fn a_failed_lookup_is_bridged_unless_the_name_has_been_removed() {
+    static ANSWER: Mutex<Result<SocketAddr, ErrorKind>> = Mutex::new(Err(ErrorKind::Other));
+    static FLAKY: Dialer = Dialer::new(|_| Ok(vec![(*ANSWER.lock().unwrap())?]));
+    let reach = |answer| {
+        *ANSWER.lock().unwrap() = answer;
+        FLAKY.connect_blocking("db:1", LONG).map(|stream| stream.peer_addr().unwrap()).ok()
+    };
+    let (_listener, address) = listen();
+    assert_eq!(reach(Err(ErrorKind::Other)), None);
+    assert_eq!(reach(Ok(address)), Some(address));
+    assert_eq!(reach(Err(ErrorKind::Other)), Some(address));
+    // On a busy machine, the lookup may count as slow.
+    assert!((0..100).any(|_| reach(Err(ErrorKind::NotFound)).is_none()));
+    assert_eq!(reach(Err(ErrorKind::Other)), None);
+}
+
+#[test]
 fn slow_lookups_are_shared_and_bridged_by_the_previous_answer() {
     /// A lookup blocks while the test holds this lock.
     static ANSWER: Mutex<Vec<SocketAddr>> = Mutex::new(Vec::new());

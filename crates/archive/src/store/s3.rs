@@ -6,6 +6,7 @@ use std::{
     env,
     fs::File,
     io::{self, ErrorKind, Read, Write},
+    net::SocketAddr,
     os::unix::fs::FileExt,
     sync::Arc,
     thread,
@@ -17,10 +18,12 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::{
     ClientConfigKey, ClientOptions, Error, MultipartId, ObjectStore, ObjectStoreExt, PutPayload, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
+    client::{DnsFuture, DnsResolver},
     multipart::MultipartStore,
     path::Path,
 };
 use parking_lot::Mutex;
+use pontoon_resp::connect::{DIALER, LOOKUP_TIMEOUT};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use tokio::runtime::{Builder, Runtime};
 
@@ -40,7 +43,7 @@ const RETRIES_MAX: usize = 4;
 const RETRY_TIME: Duration = Duration::from_secs(60);
 
 /// Timeout for a connection, including its lookup. A silent name server would use up the default.
-const CONNECT_TIMEOUT: Duration = pontoon_resp::connect::LOOKUP_TIMEOUT;
+const CONNECT_TIMEOUT: Duration = LOOKUP_TIMEOUT;
 
 /// Read timeout for requests other than uploads. Their total duration is practically unlimited, so
 /// slow links still work.
@@ -92,6 +95,10 @@ struct Download<'a> {
     bytes: u64,
     part: Bytes,
 }
+
+/// Resolves names like Pontoon's other clients, which outlast a name server's failure.
+#[derive(Debug)]
+struct Resolver;
 
 impl Bucket {
     pub(super) fn new(bucket: &str, prefix: &str) -> io::Result<Bucket> {
@@ -278,6 +285,16 @@ impl Read for Download<'_> {
     }
 }
 
+impl DnsResolver for Resolver {
+    fn resolve(&self, host: &str) -> DnsFuture {
+        let address = format!("{host}:0");
+        Box::pin(async move {
+            let found = DIALER.resolve(&address, LOOKUP_TIMEOUT).await?;
+            Ok(found.iter().map(SocketAddr::ip).collect())
+        })
+    }
+}
+
 /// Creates a client that adds these headers to each request. Without a read timeout, the caller
 /// must limit the time of a request.
 fn client(
@@ -286,7 +303,8 @@ fn client(
     read_timeout: Option<Duration>,
 ) -> io::Result<AmazonS3> {
     // These options replace those that the builder takes from the environment, such as a proxy.
-    let mut options = ClientOptions::new().with_default_headers(headers);
+    let mut options =
+        ClientOptions::new().with_default_headers(headers).with_dns_resolver(Arc::new(Resolver));
     for (name, value) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_")) {
         if let Ok(AmazonS3ConfigKey::Client(key)) = name.to_string_lossy().to_ascii_lowercase().parse() {
             options = options.with_config(key, value.to_string_lossy());
