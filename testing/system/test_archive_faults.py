@@ -312,6 +312,24 @@ def test_upload_survives_throttling(run, short):
     assert not is_stored and "EntityTooLarge" in text and "retrying" not in text, text
 
 
+def test_an_error_inside_a_success_is_retried_only_if_it_is_temporary(run):
+    for key in range(17):
+        run.cluster.call(1, "SET", key, os.urandom(1 << 20))
+    backup = ["backup", URL, "--servers", run.cluster.address(1)]
+
+    def fail_completions(code, count):
+        codes = [code] * count
+        run.bucket.refusal = lambda method, target: method == "POST" and "uploadId" in target and codes and (200, codes.pop())
+
+    fail_completions("InvalidPart", 1)
+    is_stored, text = run.pontoon(*backup)
+    assert not is_stored and "InvalidPart" in text and "retrying" not in text, text
+    # The library makes five attempts by itself.
+    fail_completions("InternalError", 5)
+    is_stored, text = run.pontoon(*backup)
+    assert is_stored and "retrying" in text, text
+
+
 def test_retention_skips_cold_storage_and_reports_failures(run):
     def refuse_cold(is_cold):
         return lambda method, target: method == "GET" and "/base/" in target and is_cold(target) and (403, "InvalidObjectState")

@@ -1,14 +1,12 @@
 //! Classifies the errors of S3 requests, and explains them to the operator.
-//!
-//! The library keeps the HTTP status and S3's error code in a private type, so they are taken from
-//! its message.
 
 use std::{
-    error::Error as _,
+    error,
     io::{self, ErrorKind},
+    iter,
 };
 
-use object_store::Error;
+use object_store::{Error, RetryError, client::HttpError};
 use pontoon_cli_support::remote::connection::is_unknown_issuer;
 
 use crate::store::{COLD, credentials};
@@ -22,28 +20,28 @@ pub(super) enum Fault {
     Throttling,
     /// The store or the network has failed, unless the endpoint is wrong.
     Outage,
-    /// The store has rejected the request.
+    /// The store has rejected the request, or its reply makes no sense.
     Permanent,
 }
 
 impl Fault {
     pub(super) fn of(error: &Error) -> Fault {
-        let text = error.to_string();
-        match status(&text) {
-            Some(429 | 503) => Fault::Throttling,
-            Some(400) if has_code(&text, "RequestTimeout") => Fault::Outage,
-            Some(501) => Fault::Permanent,
-            Some(408 | 500..) => Fault::Outage,
-            None if matches!(error, Error::Generic { .. }) => Fault::Outage,
-            Some(_) | None => Fault::Permanent,
+        match (status(error), code(error)) {
+            (Some(429 | 503), _) => Fault::Throttling,
+            (Some(501), _) => Fault::Permanent,
+            (Some(408 | 500..), _) | (Some(400), Some("RequestTimeout")) => Fault::Outage,
+            // S3 sends this status before a slow request has finished, and any error after it.
+            (Some(200), Some("SlowDown" | "ServiceUnavailable")) => Fault::Throttling,
+            (Some(200), Some("InternalError" | "RequestTimeout")) => Fault::Outage,
+            (None, _) if causes(error).any(|cause| cause.is::<HttpError>()) => Fault::Outage,
+            _ => Fault::Permanent,
         }
     }
 }
 
 /// Converts a client error, adding advice for the operator and the root cause.
 pub(super) fn advised(error: Error) -> io::Error {
-    let text = error.to_string();
-    if has_code(&text, "InvalidObjectState") {
+    if code(&error) == Some("InvalidObjectState") {
         let advice = "it's in cold storage: restore it to a readable storage class, and make the bucket's \
                       lifecycle rules leave recent objects there";
         return explain(&error, COLD, advice);
@@ -53,7 +51,7 @@ pub(super) fn advised(error: Error) -> io::Error {
             let advice = "the bucket or the object doesn't exist: create the bucket, or correct the URL";
             return explain(&error, ErrorKind::NotFound, advice);
         }
-        _ if has_code(&text, "ExpiredToken") => {
+        _ if code(&error) == Some("ExpiredToken") => {
             "the temporary credentials have expired: restart with new ones, or use a role".into()
         }
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => {
@@ -65,7 +63,6 @@ pub(super) fn advised(error: Error) -> io::Error {
         _ if is_unknown_issuer(&error) => {
             "the server's certificate isn't trusted: set SSL_CERT_FILE to its CA certificate file".into()
         }
-        // The library doesn't classify listing errors.
         _ => format!(
             "the request failed: check that the bucket exists and that AWS_ENDPOINT and AWS_REGION are \
              correct, then {CREDENTIALS}"
@@ -76,8 +73,7 @@ pub(super) fn advised(error: Error) -> io::Error {
 
 /// Like [`advised`], for a request that deletes many objects, which some stores don't support.
 pub(super) fn advised_for_delete(error: Error) -> io::Error {
-    let text = error.to_string();
-    if matches!(status(&text), Some(400 | 405 | 501)) && !has_code(&text, "ExpiredToken") {
+    if matches!(status(&error), Some(400 | 405 | 501)) && code(&error) != Some("ExpiredToken") {
         let advice = "the store refused to delete objects: if it lacks DeleteObjects, set \
                       AWS_DISABLE_BULK_DELETE=true";
         return explain(&error, ErrorKind::Other, advice);
@@ -87,17 +83,27 @@ pub(super) fn advised_for_delete(error: Error) -> io::Error {
 
 fn explain(error: &Error, kind: ErrorKind, advice: &str) -> io::Error {
     let mut text = error.to_string();
-    let cause = std::iter::successors(error.source(), |cause| (*cause).source()).last();
-    if let Some(cause) = cause.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
+    if let Some(cause) = causes(error).last().map(ToString::to_string).filter(|cause| !text.contains(cause)) {
         text = format!("{text}: {cause}");
     }
     io::Error::new(kind, format!("{advice} ({})", credentials::redact(&text).replace('\n', " ")))
 }
 
-fn status(message: &str) -> Option<u16> {
-    message.split_once("non-2xx status code: ")?.1.get(..3)?.parse().ok()
+/// The error itself, and then each of its causes.
+fn causes(error: &Error) -> impl Iterator<Item = &(dyn error::Error + 'static)> {
+    iter::successors(Some(error as &(dyn error::Error + 'static)), |cause| (*cause).source())
 }
 
-fn has_code(message: &str, code: &str) -> bool {
-    message.contains(&format!("<Code>{code}</Code>"))
+fn last_attempt(error: &Error) -> Option<&RetryError> {
+    causes(error).find_map(|cause| cause.downcast_ref())
+}
+
+/// The HTTP status, if the store has replied.
+fn status(error: &Error) -> Option<u16> {
+    Some(last_attempt(error)?.status()?.as_u16())
+}
+
+/// S3's error code, from the XML body of its reply.
+fn code(error: &Error) -> Option<&str> {
+    Some(last_attempt(error)?.body()?.split_once("<Code>")?.1.split_once("</Code>")?.0.trim())
 }
