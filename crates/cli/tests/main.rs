@@ -53,6 +53,8 @@ mod reads;
 mod redis_comparison;
 mod refusals;
 mod restored_users;
+#[cfg(target_os = "linux")]
+mod sandbox;
 mod saved_files;
 mod search;
 mod secrets;

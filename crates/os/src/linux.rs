@@ -8,7 +8,9 @@ use nix::{
         prctl,
         resource::{UsageWho, getrusage},
         time::TimeSpec,
+        wait::{WaitStatus, waitpid},
     },
+    unistd::{ForkResult, fork},
 };
 use socket2::SockRef;
 
@@ -118,7 +120,32 @@ pub fn return_large_blocks(bytes: usize) {
 /// instead of waiting for another thread's slice to end. Its share of the CPU stays the same.
 ///
 /// Linux ignores this before 6.12, and a scheduling policy that the operator has chosen is kept.
+/// So is the time slice, if a seccomp filter forbids the request.
 pub fn shorten_time_slice() {
+    let has_filter = figure("/proc/thread-self/status", "Seccomp:") != Some(0);
+    if !has_filter || survives(request_short_slice) {
+        request_short_slice();
+    }
+}
+
+/// Tries system calls in a child process, because a seccomp filter may kill their caller, as
+/// systemd's does by default, and a process can't read its own filter. `calls` must be
+/// async-signal-safe.
+fn survives(calls: fn()) -> bool {
+    #[expect(unsafe_code, reason = "the child only makes system calls, and runs no exit handlers")]
+    match unsafe { fork() } {
+        Ok(ForkResult::Child) => {
+            // A core dump would contain the parent's secrets.
+            let _ = prctl::set_dumpable(false);
+            calls();
+            unsafe { libc::_exit(0) }
+        }
+        Ok(ForkResult::Parent { child }) => matches!(waitpid(child, None), Ok(WaitStatus::Exited(_, 0))),
+        Err(_) => false,
+    }
+}
+
+fn request_short_slice() {
     let is_normal = |own: &libc::sched_attr| own.sched_policy == libc::SCHED_OTHER.cast_unsigned();
     if let Some(own) = scheduling().filter(is_normal) {
         let attributes = libc::sched_attr { sched_runtime: TIME_SLICE_NS_MIN, ..own };
