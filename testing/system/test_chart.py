@@ -69,6 +69,18 @@ def test_each_namespace_has_its_own_job():
     assert '{ replacement: "staging/pontoon-servers", targetLabel: job }' in text
 
 
+def test_the_old_archiver_stops_first_only_if_it_holds_the_spool():
+    render = [TOOLS / "deployment/bin/helm", "template", "pontoon", CHART, "--set", "archive.url=s3://backups/orders"]
+    for spool, is_shared in [
+        ("{}", False),
+        ('{"emptyDir": {}}', False),
+        ('{"ephemeral": {"volumeClaimTemplate": {}}}', False),
+        ('{"persistentVolumeClaim": {"claimName": "spool"}}', True),
+    ]:
+        text = run(*render, "--set-json", f"archive.spool={spool}", "--show-only", "templates/archive.yaml")
+        assert ("maxSurge: 0, maxUnavailable: 1" in text) == is_shared, text
+
+
 def test_expired_keys_are_recorded_only_after_the_limit_is_set():
     for value, last_step in ("yes", "db1-record-expired"), ("no", "db1-bytes-max"):
         settings = f"settings.db1-bytes-max=1GiB,settings.db1-record-expired={value}"

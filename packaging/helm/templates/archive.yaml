@@ -5,8 +5,15 @@ metadata:
   name: {{ include "pontoon.name" . }}-archive
   labels: {{- include "pontoon.labels" . | nindent 4 }}
 spec:
-  # Two archivers do no harm, so the old pod may run until the new one has started.
   replicas: 1
+  {{- with .Values.archive.spool }}
+  {{- if not (or (hasKey . "emptyDir") (hasKey . "ephemeral")) }}
+  # The new pod may be unable to attach the spool until the old one has stopped. Unlike a change
+  # to `Recreate`, this can also be applied to an existing Deployment on the server side.
+  strategy:
+    rollingUpdate: { maxSurge: 0, maxUnavailable: 1 }
+  {{- end }}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "pontoon.labels" . | nindent 6 }}
