@@ -1,5 +1,6 @@
 """Servers, the proxy and the tools connect by name, although a name server is silent or stopped, or a first address is dead."""
 
+import json
 import os
 import socket
 import struct
@@ -67,7 +68,12 @@ def test_known_addresses_outlast_a_stopped_name_server(cluster, teardown):
     use_name_servers(cluster, WORKING)
     bucket = teardown.enter_context(FaultyBucket())
     os.environ.update(AWS_ENDPOINT=f"http://db0:{bucket.server_port}", no_proxy="db0")
-    cluster.start(1, "--advertise-client", address := f"db1:{cluster.port + 1}")
+    # As in a container, the server listens on all addresses, so its clients know only its name.
+    port_number = cluster.port + 1
+    address = f"db1:{port_number}"
+    serve = [cluster.binary, "serve", "--data", cluster.directory / "data", "--listen", f"0.0.0.0:{port_number}", "--insecure"]
+    serve += ["--peer-listen", cluster.address(1, PEER), "--advertise-client", address]
+    server = cluster.spawn(1, serve)
     cluster.start_proxy(servers=address)
     cluster.spawn("archiver", [cluster.binary, "archive", URL, "--servers", address])
     wait_for("a base backup", lambda: bucket.names("/base/"))
@@ -75,8 +81,11 @@ def test_known_addresses_outlast_a_stopped_name_server(cluster, teardown):
     must_stop.set()
     # The bucket closes each connection, so the archiver's next upload wakes the name server.
     wait_for("the name server to stop", lambda: cluster.call(1, "INCR", "n") and not name_server.is_alive())
-    cluster.stop(1)
-    cluster.start(1, "--advertise-client", address)
+    server.kill()
+    server.wait()
+    cluster.spawn(1, serve)
+    # Requests alone would prove little, because they use the old address until the heartbeats time out.
+    wait_for("the proxy's heartbeats", lambda: json.loads(cluster.call(1, "PONTOON", "STATUS"))["proxies"])
     assert eventually(lambda: Connection(cluster.port).call("SET", "key", "value")) == b"OK"
     segments = len(bucket.names("/log/"))
     wait_for("new segments", lambda: cluster.call(1, "INCR", "n") and len(bucket.names("/log/")) > segments + 1)
