@@ -288,7 +288,7 @@ def limits(way, fault, client):
         promised.update(errors=0, pause=math.inf)
     if (way, fault) == ("cluster", "kill"):
         promised["pause"] = math.inf
-    if way == "strict" and fault in ["drain", "restart"] and client != "BRPOP":
+    if way in ["cluster", "strict"] and fault in ["drain", "restart"] and client != "BRPOP":
         promised.update(errors=0, twice=0, pause=math.inf)
     return promised
 
@@ -337,7 +337,7 @@ def test_failover(pontoon, fault, role):
 
 @pytest.mark.nightly
 @pytest.mark.in_memory
-@pytest.mark.parametrize("way, fault", [("name", "cut"), ("name", "drain"), ("cluster", "kill"), ("strict", "restart")])
+@pytest.mark.parametrize("way, fault", [("name", "cut"), ("name", "drain"), ("cluster", "kill"), ("cluster", "restart"), ("strict", "restart")])
 def test_without_proxy(pontoon, way, fault):
     trial(pontoon, UNTIMED, way, fault, "leader")
 
