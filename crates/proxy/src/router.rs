@@ -68,8 +68,6 @@ pub struct Router {
     /// The time at which the router found its newest shard. An earlier request may be in the lane
     /// of a shard that has lost its slot.
     pub(crate) grown_at: Duration,
-    /// Number of closed connections that are finishing their pipelines without barriers.
-    pub(crate) detached_pipelines: usize,
     /// The pinned databases, once the map has several shards.
     pub(crate) pins: Pins,
     /// The scripts of each `SCRIPT LOAD` that has missed a shard.
@@ -127,7 +125,6 @@ impl Router {
             complete_at: Duration::ZERO,
             unowned: Availability::Up,
             grown_at: Duration::ZERO,
-            detached_pipelines: 0,
             pins: Pins::default(),
             scripts: Scripts::default(),
             moved_requeues: Vec::new(),

@@ -198,26 +198,29 @@ fn a_client_can_time_out_on_a_write_that_its_paused_relay_has_not_parsed() {
 }
 
 #[test]
-fn only_a_limited_number_of_closed_pipelines_go_on_unordered() {
+fn any_number_of_closed_pipelines_finish_unless_they_have_timed_out() {
     let mut script = Script::new();
-    for round in 1..=2 {
-        let clients = 1_000 * round..1_000 * round + 130;
-        clients.clone().for_each(|client| script.connect(client));
-        for client in clients.clone() {
-            script.stop_reading(client, 16 << 20);
-            script.send(client, "INCR n");
-            script.close(client);
-        }
-        script.pass(5);
-        arrive(&mut script, round, "DEL n");
-        assert!(script.pass(600).last().unwrap().ends_with("DEL n"));
-        assert_eq!(script.router.counts().cut_pipelines, 2 * round);
-        for client in clients {
-            let now = script.now;
-            let (relay, router) = script.parts(client);
-            relay.stop();
-            relay.end(now, router);
-        }
+    let (loggers, impatient) = (1_000..1_300, 2);
+    for client in loggers.clone().chain([impatient]) {
+        script.connect(client);
+        script.parts(client).0.set_paused(true);
+    }
+    script.send(impatient, "INCR n");
+    script.pass(100);
+    script.close(impatient);
+    for client in loggers.clone() {
+        script.send(client, "INCR n");
+        script.close(client);
+    }
+    script.pass(5);
+    arrive(&mut script, 1, "DEL n");
+    assert!(script.pass(600).last().unwrap().ends_with("DEL n"));
+    assert_eq!(script.router.counts().cut_pipelines, 1);
+    script.reply(1, ":0");
+    for client in loggers {
+        script.parts(client).0.set_paused(false);
+        assert!(script.close(client).concat().ends_with("INCR n"));
+        assert_eq!(script.reply(client, ":1"), [format!("{client} < :1"), format!("{client} is closed")]);
     }
 }
 

@@ -32,11 +32,6 @@ const ABANDONED_TIME_MAX: Duration = Duration::from_millis(500);
 /// failover doesn't exhaust it.
 const STEP_TIME_MAX: Duration = Duration::from_millis(125);
 
-/// Maximum number of [detached](Budget::Detached) pipelines. Nothing slows their clients down, so
-/// they could otherwise take up all of the proxy's connections.
-/// Tested by `proxy/tests/barriers.rs: only_a_limited_number_of_closed_pipelines_go_on_unordered`.
-const DETACHED_MAX: usize = 128;
-
 /// Makes a new connection wait for the writes that earlier connections have abandoned.
 #[derive(Debug, Default)]
 pub(super) struct Arrival(ArrivalState);
@@ -110,7 +105,7 @@ enum Budget {
     /// The pipeline goes on until a later connection's write has to wait for it.
     UsedUp,
     /// The pipeline finishes without barriers. Its client hasn't timed out, and so would never
-    /// learn that writes were dropped.
+    /// learn that writes were dropped. It still counts toward the connection limit.
     Detached,
     /// Later connections have gone ahead, so no further write may be sent.
     Overtaken,
@@ -240,13 +235,8 @@ impl Hangup {
             || login.is_some_and(|login| env.router.logins.contains(login));
         self.budget.count_until(progress_at(lanes, client, env));
         let must_finish = self.wait < Wait::TimedOut;
-        if self.budget == Budget::UsedUp
-            && is_authenticated
-            && must_finish
-            && env.router.detached_pipelines < DETACHED_MAX
-        {
+        if self.budget == Budget::UsedUp && is_authenticated && must_finish {
             self.budget = Budget::Detached;
-            env.router.detached_pipelines += 1;
         }
         // A password that the proxy hasn't seen yet must delay nobody, but it may well be right.
         let awaits_login = must_finish && !is_trusted && matches!(self.budget, Budget::Left { .. });
@@ -288,10 +278,6 @@ impl Hangup {
     /// Lowers all of the connection's barriers, and returns when it was closed.
     pub(super) fn lower_barriers(&mut self, router: &mut Router) -> Stamp {
         self.move_barriers(Vec::new(), false, router);
-        if self.budget == Budget::Detached {
-            self.budget = Budget::Overtaken;
-            router.detached_pipelines -= 1;
-        }
         self.closed
     }
 
