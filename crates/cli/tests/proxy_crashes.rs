@@ -3,7 +3,8 @@
 use std::{
     fs::{self, Permissions},
     os::unix::fs::{PermissionsExt, symlink},
-    path::PathBuf,
+    path::{Path, PathBuf},
+    process::Command,
 };
 
 use nix::sys::signal::Signal;
@@ -64,7 +65,7 @@ fn a_restarted_proxy_requeues_only_the_undelivered_jobs() {
 }
 
 #[test]
-fn a_proxy_leaves_the_journal_of_a_running_proxy_alone() {
+fn a_running_proxy_recovers_the_journal_of_another_once_that_has_ended() {
     let cluster = Cluster::start(1, &[]);
     let (mut root, listen) = (cluster.connect(1), format!("127.0.0.1:{}", free_port()));
     let start = || Proxy::start(&cluster, &["--reuse-port", "--listen", &listen]);
@@ -72,10 +73,95 @@ fn a_proxy_leaves_the_journal_of_a_running_proxy_alone() {
     let _stranded = strand_job(&old, &mut root);
     let mut new = start();
     wait_until("each proxy has a journal", || journals(&cluster).len() == 2);
+    assert_eq!(root.ask("LLEN jobs"), Reply::Integer(1));
     kill(old);
-    assert_eq!(new.connect().ask("LLEN jobs"), Reply::Integer(1));
+    wait_until("the old journal is gone", || journals(&cluster).len() == 1);
+    assert_eq!(new.connect().ask("LRANGE jobs 0 -1"), array(&["a", "b"]));
     assert!(new.stop().success());
-    assert_eq!(start().connect().ask("LLEN jobs"), Reply::Integer(2));
+    assert!(journals(&cluster).is_empty());
+}
+
+#[test]
+fn a_new_proxy_recovers_all_journals_before_it_serves() {
+    let cluster = Cluster::start(1, &[]);
+    let (mut root, listen) = (cluster.connect(1), format!("127.0.0.1:{}", free_port()));
+    let mut orphans = Vec::new();
+    for number in 0..3 {
+        let proxy = Proxy::start(&cluster, &["--listen", &listen]);
+        let _stranded = strand_job(&proxy, &mut root);
+        kill(proxy);
+        root.ask("DEL jobs");
+        let journal = journals(&cluster).remove(0);
+        orphans.push((journal.with_extension(number.to_string()), cluster.path(&format!("orphan-{number}"))));
+        fs::rename(journal, &orphans[number].1).unwrap();
+    }
+    for (journal, hidden) in orphans {
+        fs::rename(hidden, journal).unwrap();
+    }
+    let proxy = Proxy::start(&cluster, &["--listen", &listen]);
+    assert_eq!(proxy.connect().ask("LRANGE jobs 0 -1"), array(&["b"; 3]));
+    assert_eq!(journals(&cluster).len(), 1);
+}
+
+#[test]
+fn a_deleted_or_damaged_journal_comes_back() {
+    let cluster = Cluster::start(1, &[]);
+    let (mut root, listen) = (cluster.connect(1), format!("127.0.0.1:{}", free_port()));
+    let damages: [&dyn Fn(&Path); 5] = [
+        &|journal| fs::remove_file(journal).unwrap(),
+        &|_| fs::remove_dir_all(cluster.path("run")).unwrap(),
+        &|_| fs::rename(private_directory(&cluster), cluster.path("moved")).unwrap(),
+        &|journal| fs::write(journal, "").unwrap(),
+        &|journal| fs::write(journal, [0xff; 4_096]).unwrap(),
+    ];
+    let mut proxy = Proxy::start(&cluster, &["--listen", &listen]);
+    for damage in damages {
+        let _stranded = strand_job(&proxy, &mut root);
+        let journal = journals(&cluster).remove(0);
+        let contents = fs::read(&journal).unwrap();
+        damage(&journal);
+        wait_until("the journal is back", || fs::read(&journal).is_ok_and(|found| found == contents));
+        kill(proxy);
+        proxy = Proxy::start(&cluster, &["--listen", &listen]);
+        assert_eq!(proxy.connect().ask("LPOP jobs 3"), array(&["a", "b"]));
+    }
+}
+
+/// A limit on the file size makes every write fail, as a full copy-on-write disk does.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_journal_that_cannot_be_changed_repeats_no_job_and_comes_back() {
+    let cluster = Cluster::start(1, &[]);
+    let (mut root, listen) = (cluster.connect(1), format!("127.0.0.1:{}", free_port()));
+    let start = || {
+        let mut program = Command::new("sh");
+        program.args(["-c", r#"trap "" XFSZ; exec "$0" "$@""#]).arg(pontoon(&[]).get_program());
+        Proxy::start_program(program, &cluster, &["--listen", &listen])
+    };
+    let limit = |proxy: &Proxy, bytes: &str| {
+        let args = [format!("--pid={}", proxy.process.pid()), format!("--fsize={bytes}:")];
+        assert!(Command::new("prlimit").args(args).status().unwrap().success());
+    };
+    let is_reported = || cluster.run(&["doctor"]).stdout.contains("can't write its journal");
+
+    let proxy = start();
+    let mut worker = proxy.connect();
+    worker.send(b"BRPOP jobs 0\r\n").unwrap();
+    wait_until("the worker waits", || cluster.has_blocked_client(1));
+    limit(&proxy, "0");
+    root.ask("RPUSH jobs delivered");
+    assert_eq!(worker.receive(), Some(array(&["jobs", "delivered"])));
+    kill(proxy);
+
+    let proxy = start();
+    assert_eq!(proxy.connect().ask("LLEN jobs"), Reply::Integer(0));
+    limit(&proxy, "0");
+    let _stranded = strand_job(&proxy, &mut root);
+    wait_until("the doctor reports the proxy", is_reported);
+    limit(&proxy, "unlimited");
+    wait_until("the report ends", || !is_reported());
+    kill(proxy);
+    assert_eq!(start().connect().ask("LRANGE jobs 0 -1"), array(&["a", "b"]));
 }
 
 #[test]

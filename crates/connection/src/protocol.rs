@@ -90,6 +90,8 @@ pub enum Control {
     /// `PROXY NOJOURNAL`: tells the doctor that the proxy can't recover from a crash. The proxy
     /// ignores the reply, which is an error in version 0.2.0.
     NoJournal,
+    /// `PROXY JOURNAL`: takes back [`Control::NoJournal`]. The proxy ignores the reply.
+    Journal,
     /// `PROXY ID id`: tells the server the id under which the log records the proxy's writes. The
     /// proxy ignores the reply, which is an error in earlier versions.
     Id(ProxyId),
@@ -200,6 +202,7 @@ impl Control {
             }),
             (b"STREAMS", [_]) => Control::Streams,
             (b"NOJOURNAL", []) => Control::NoJournal,
+            (b"JOURNAL", []) => Control::Journal,
             (b"ID", [id]) => Control::Id(number(id)?),
             (b"STATE", []) => Control::State,
             (b"UNORDERED", []) => Control::Unordered,

@@ -44,6 +44,7 @@ fn version_5_requests_are_understood() {
         ("PROXY REQUEUE secret 3 5", Control::Requeue(Grant::of(b"secret"), SessionId(3), Seq(5))),
         ("PROXY STATE", Control::State),
         ("PROXY NOJOURNAL", Control::NoJournal),
+        ("PROXY JOURNAL", Control::Journal),
         ("PROXY ID 0a1b2c3d", Control::Id("0a1b2c3d".parse().unwrap())),
         ("PROXY ABORT", Control::Abort),
         ("PROXY DISCARD", Control::Discard),

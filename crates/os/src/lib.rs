@@ -5,14 +5,12 @@
 
 #![deny(missing_docs, clippy::missing_errors_doc)]
 
-mod mapped;
 #[cfg_attr(target_os = "linux", path = "linux.rs")]
 #[cfg_attr(not(target_os = "linux"), path = "other.rs")]
 mod system;
 
 use std::time::Duration;
 
-pub use mapped::MappedFile;
 use nix::sys::time::TimeSpec;
 pub use system::{
     ThreadClock, allocated_bytes, boot_id, disk_written_bytes, evict_from_page_cache, limit_unacknowledged,

@@ -4,6 +4,7 @@ mod admin;
 mod client;
 mod credentials;
 mod handshake;
+mod journal_directory;
 mod journal_file;
 mod links;
 mod listener;
@@ -42,7 +43,7 @@ use tokio::{
 use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
-use self::{journal_file::JournalFile, memory::Memory, transports::Transports};
+use self::{journal_directory::JournalDirectory, memory::Memory, transports::Transports};
 use crate::{
     Admission, PipelineLimits, RelayId, Router, Woken,
     relay::DRAIN_TIME_MAX,
@@ -207,11 +208,12 @@ impl Proxy {
         if settings.splits_commands {
             router.split_commands();
         }
-        let journal = settings.runtime_dir.as_ref().and_then(|directory| {
-            JournalFile::attach(directory, location, &mut router)
-                .map_err(|error| router.journal.fail(&error))
-                .ok()
+        let journals = settings.runtime_dir.as_ref().and_then(|runtime_dir| {
+            JournalDirectory::new(runtime_dir, location).map_err(|error| router.journal.fail(&error)).ok()
         });
+        if let Some(directory) = &journals {
+            journal_file::attach(directory, &mut router);
+        }
         let proxy = Rc::new(Proxy {
             router: RefCell::new(router),
             memory: Memory::new(settings.memory_bytes),
@@ -232,16 +234,19 @@ impl Proxy {
             if let Some(port) = admin {
                 spawn_local(admin::serve(admin::register(port)?, proxy.clone()));
             }
+            let upkeep = journals.map(|directory| spawn_local(proxy.clone().maintain_journals(directory)));
             let stop = async {
                 stop.await;
                 proxy.is_stopping.set(true);
                 sleep(proxy.settings.drain_delay).await;
             };
             let shutdown = proxy.clone().serve(register()?, stop).await;
-            if proxy.router.borrow().journal.is_empty()
-                && let Some(Err(error)) = journal.map(JournalFile::remove)
-            {
-                warn!(%error, "cannot delete the journal");
+            if let Some(upkeep) = upkeep {
+                upkeep.abort();
+            }
+            let journal = &mut proxy.router.borrow_mut().journal;
+            if journal.is_empty() {
+                journal.discard();
             }
             Ok(shutdown)
         })
@@ -348,6 +353,19 @@ impl Proxy {
                 return;
             }
             transport.flush();
+        }
+    }
+
+    /// Keeps the proxy's journal on disk, and recovers those of other proxies that end meanwhile.
+    async fn maintain_journals(self: Rc<Proxy>, directory: JournalDirectory) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            self.with_router(|router| {
+                router.journal.repair();
+                if !self.is_stopping.get() {
+                    journal_file::inherit_orphans(&directory, router);
+                }
+            });
         }
     }
 

@@ -4,13 +4,16 @@
 //! client, and fences all other writes. The journal must never cause a job to be repeated, so a pop
 //! is marked before it goes to a server, and unmarked before its reply goes to the client.
 //!
+//! Several proxies can listen on one address, so a proxy may also **inherit** the journals of others
+//! that have ended. It adds nothing to those, and discards each once its sessions are settled.
+//!
 //! A crash can fall between any two stores, so the word that validates the header or an entry is
 //! written last. `docs/internals/formats.md` has the layout.
 
 use std::{
     collections::BTreeMap,
     fmt::Debug,
-    io,
+    io, iter,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -19,7 +22,7 @@ use std::{
 
 use pontoon_kv::{Seq, SessionId};
 use pontoon_resp::cluster::Slot;
-use tracing::warn;
+use tracing::{info, warn};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PONTPXJ1");
@@ -33,11 +36,18 @@ const REQUEUE: usize = 1;
 const LOCATION: usize = 2;
 const ENTRY_WORDS: usize = 3;
 
-/// The memory that holds a journal. Each store must survive a crash of the process, and the
-/// previous process must have ended.
+/// The memory that holds a journal. The process that used it before must have ended.
+///
+/// After a crash, the next process must find each word either with its latest value or not at all,
+/// because a stale mark would repeat a job.
 pub trait JournalMemory: Debug + Send {
     /// Returns the contents, which may be anything at first.
     fn words(&self) -> &[AtomicU64];
+
+    /// Changes one of the [`words`](Self::words).
+    fn store(&mut self, at: usize, word: u64) {
+        self.words()[at].store(word, Ordering::Release);
+    }
 
     /// Appends enough zeros for the header and some entries.
     ///
@@ -45,6 +55,18 @@ pub trait JournalMemory: Debug + Send {
     ///
     /// Fails if there is no room.
     fn grow(&mut self) -> io::Result<()>;
+
+    /// Makes sure that all words would survive a crash.
+    ///
+    /// # Errors
+    ///
+    /// Fails if some wouldn't. A later call may succeed.
+    fn repair(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Leaves nothing for the next process, until the next [`repair`](Self::repair).
+    fn discard(&mut self) {}
 }
 
 /// Memory of a fixed size, which successive routers of one process can share.
@@ -81,14 +103,30 @@ pub(crate) struct Journal {
     end: usize,
     /// Why the journal is missing or incomplete, if the proxy is meant to have one.
     problem: Option<String>,
+    /// Whether a session has found no room, which no repair makes up for.
+    has_overflowed: bool,
+    /// The inherited journals that are waiting for [`Journal::bind_inherited`].
+    unbound: Vec<Journal>,
+    /// The inherited journals whose sessions are being settled. None is empty.
+    inherited: Vec<Journal>,
 }
 
 // Starting.
 impl Journal {
     /// Creates a journal without memory. `secret` applies unless a predecessor's replaces it.
     pub(crate) fn new(secret: u128) -> Journal {
-        let used = BTreeMap::new();
-        Journal { memory: None, boot: 0, secret, used, free: Vec::new(), end: HEADER_WORDS, problem: None }
+        Journal {
+            memory: None,
+            boot: 0,
+            secret,
+            used: BTreeMap::new(),
+            free: Vec::new(),
+            end: HEADER_WORDS,
+            problem: None,
+            has_overflowed: false,
+            unbound: Vec::new(),
+            inherited: Vec::new(),
+        }
     }
 
     /// Loads the entries in `memory`, unless it's damaged or from another boot. After a power
@@ -142,12 +180,60 @@ impl Journal {
         Vec::new()
     }
 
+    /// Takes over a further journal. Returns whether it has any sessions.
+    pub(crate) fn inherit(&mut self, memory: Box<dyn JournalMemory>, boot_id: &[u8]) -> bool {
+        let mut other = Journal::new(0);
+        other.attach(memory, boot_id);
+        let has_sessions = !other.is_empty();
+        if has_sessions {
+            self.unbound.push(other);
+        } else {
+            other.discard();
+        }
+        has_sessions
+    }
+
+    /// Returns the entries of the journals that were inherited since the last call, if they belong
+    /// to this cluster. Call [`bind`](Self::bind) first.
+    pub(crate) fn bind_inherited(&mut self, cluster_id: &str) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        for mut other in self.unbound.drain(..) {
+            let (cluster, secret) = other.stored_identity();
+            // A copy of this journal would be outdated, and would name sessions that are in use.
+            if cluster == xxh3_64(cluster_id.as_bytes()) && secret != self.secret {
+                entries.extend(other.bind(cluster_id));
+                self.inherited.push(other);
+            } else {
+                other.discard();
+            }
+        }
+        entries
+    }
+
+    /// Restores the journal if something has deleted or damaged it, or if a write has failed.
+    pub(crate) fn repair(&mut self) {
+        match self.memory.as_mut().map(|memory| memory.repair()) {
+            Some(Err(error)) => self.fail(&error),
+            Some(Ok(())) if !self.has_overflowed && self.problem.take().is_some() => {
+                info!("the proxy can write its journal again");
+            }
+            Some(Ok(())) | None => {}
+        }
+    }
+
+    /// Leaves nothing for a successor.
+    pub(crate) fn discard(&mut self) {
+        if let Some(memory) = &mut self.memory {
+            memory.discard();
+        }
+    }
+
     /// Records why the journal can't be written.
     pub(crate) fn fail(&mut self, error: &io::Error) {
         if self.problem.is_none() {
             let problem = format!(
-                "the proxy can't write its journal, so a crash would lose popped jobs: {error}; restart it \
-                 with a writable --runtime-dir"
+                "the proxy can't write its journal, so a crash would lose popped jobs: {error}; make sure \
+                 that its --runtime-dir is writable and has free space"
             );
             warn!("{problem}");
             self.problem = Some(problem);
@@ -162,11 +248,16 @@ impl Journal {
         self.secret
     }
 
-    pub(crate) fn contains(&self, session: SessionId) -> bool {
-        self.used.contains_key(&session)
+    /// Returns the secret of a session in an inherited journal.
+    pub(crate) fn inherited_secret(&self, session: SessionId) -> Option<u128> {
+        self.inherited.iter().find(|other| other.contains(session)).map(Journal::secret)
     }
 
-    /// Whether a successor would have nothing to do.
+    pub(crate) fn contains(&self, session: SessionId) -> bool {
+        iter::once(self).chain(&self.inherited).any(|journal| journal.used.contains_key(&session))
+    }
+
+    /// Whether a successor would have nothing to do with this proxy's own journal.
     pub(crate) fn is_empty(&self) -> bool {
         self.used.is_empty()
     }
@@ -185,15 +276,18 @@ impl Journal {
 
     /// Sets the number with which a successor must requeue the session's last write, if any.
     pub(crate) fn set_requeue(&mut self, session: SessionId, requeue: Option<Seq>) {
-        if let Some(at) = self.used.get(&session) {
+        if let Some(&at) = self.used.get(&session) {
             self.store(at + REQUEUE, requeue.map_or(0, |seq| seq.0));
         }
     }
 
     /// Records that the session's requeue belongs to the shard of this slot.
     pub(crate) fn relocate(&mut self, session: SessionId, slot: Slot) {
-        if let Some(at) = self.used.get(&session) {
+        if let Some(&at) = self.used.get(&session) {
             self.store(at + LOCATION, location(session, slot));
+        }
+        for other in &mut self.inherited {
+            other.relocate(session, slot);
         }
     }
 
@@ -201,6 +295,12 @@ impl Journal {
     pub(crate) fn remove(&mut self, session: SessionId) {
         if let Some(at) = self.used.remove(&session) {
             self.release(at);
+        }
+        for other in &mut self.inherited {
+            other.remove(session);
+        }
+        for mut settled in self.inherited.extract_if(.., |other| other.is_empty()) {
+            settled.discard();
         }
     }
 
@@ -212,6 +312,7 @@ impl Journal {
         if memory.words().len() < self.end + ENTRY_WORDS
             && let Err(error) = memory.grow()
         {
+            self.has_overflowed = true;
             self.fail(&error);
             return None;
         }
@@ -253,9 +354,12 @@ impl Journal {
         self.words()[at].load(Ordering::Acquire)
     }
 
-    /// The ordering keeps the compiler from moving an earlier store behind this one.
-    fn store(&self, at: usize, word: u64) {
-        self.words()[at].store(word, Ordering::Release);
+    fn store(&mut self, at: usize, word: u64) {
+        if self.load(at) != word
+            && let Some(memory) = &mut self.memory
+        {
+            memory.store(at, word);
+        }
     }
 }
 

@@ -5,9 +5,10 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use pontoon_clerk::{Reply, machine::Input};
+use pontoon_clerk::{ClerkOptions, Reply, machine::Input};
 use pontoon_connection::protocol::Role;
-use pontoon_proxy::Settings;
+use pontoon_kv::Grant;
+use pontoon_proxy::{Router, Settings};
 
 use crate::{
     pops::JOB,
@@ -175,4 +176,57 @@ fn a_proxy_with_a_full_journal_serves_and_warns() {
         assert_eq!(script.send(1, "INCR n"), ["a < WRITE 1 1 1 INCR n"]);
         assert!(script.send(2, "PROXY WARNINGS").concat().contains("can't write its journal"));
     }
+}
+
+/// Returns the journal of another proxy, which has crashed during a pop in session `session`.
+fn orphan(session: u64) -> Memory {
+    let memory = memory(12);
+    let mut script = Script::with(&["a:1"], Some(Settings::REQUEST_TIMEOUT));
+    script.router = Router::new(ClerkOptions::new(["a:1"]), None, 0, session.into());
+    script.router.keep_journal(Box::new(memory.clone()), b"boot");
+    script.sessions = session - 1;
+    script.secret = format!("{session:x}");
+    script.pass(500);
+    script.connect(1);
+    script.send(1, "BRPOP foo 0");
+    memory
+}
+
+fn inherit(script: &mut Script, memory: &Memory) {
+    script.router.inherit_journal(Box::new(memory.clone()), b"boot");
+}
+
+#[test]
+fn each_inherited_journal_is_recovered_once_with_its_own_secret() {
+    let (first, second) = (orphan(7), orphan(8));
+    let mut script = start_with(&crash_during("BRPOP foo 0"), "boot", |script| inherit(script, &first));
+    inherit(&mut script, &second);
+    script.pass(100);
+    assert_eq!(script.requeues, ["a < REQUEUE 1 2", "a < REQUEUE 7 2", "a < REQUEUE 8 2"]);
+    assert_eq!(script.requeue_grants, [&b"abc"[..], b"7", b"8"].map(Grant::of));
+    assert_eq!([start(&first).requeues, start(&second).requeues], [NOTHING; 2]);
+}
+
+#[test]
+fn only_new_connections_wait_for_a_recovery_while_the_proxy_runs() {
+    let mut script = start(&memory(12));
+    script.connect(1);
+    script.requeue_replies.extend(vec![Reply::Error("UNKNOWN timeout".into()); 4]);
+    inherit(&mut script, &orphan(7));
+    assert_eq!(script.send(1, "GET k"), ["a < GET k"]);
+    script.reply(1, ":1");
+    assert_eq!([script.send(2, "GET k"), script.reply(2, "+OK")].concat(), ["2 -> a"]);
+    assert_eq!(script.pass(800), ["a < GET k"]);
+}
+
+#[test]
+fn a_copy_of_a_proxys_own_journal_is_not_recovered() {
+    let own = memory(12);
+    let mut script = start(&own);
+    script.connect(1);
+    script.send(1, "BRPOP foo 0");
+    inherit(&mut script, &own.iter().map(|word| AtomicU64::new(word.load(Relaxed))).collect());
+    script.pass(100);
+    assert_eq!(script.requeues, NOTHING);
+    script.connect(2);
 }

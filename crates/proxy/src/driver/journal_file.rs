@@ -1,107 +1,138 @@
-//! The file that holds the [journal](crate::journal).
+//! The file that holds a [journal](crate::journal).
 //!
-//! The runtime directory may be shared with other users, and the journal contains a secret. So it
-//! lives in a private subdirectory, which is verified once and then only used through its handle.
-//! A proxy locks its file, because several may listen on one address.
+//! The words are kept in memory, and each change is written to the file without a sync. A mapping
+//! would save that system call, but it reports a full disk or a truncated file with `SIGBUS`.
 
 use std::{
-    fs::{DirBuilder, File, TryLockError},
     io,
-    os::unix::fs::{DirBuilderExt, MetadataExt},
-    path::Path,
-    sync::atomic::AtomicU64,
+    os::unix::fs::FileExt,
+    sync::atomic::{AtomicU64, Ordering},
 };
 
-use nix::{
-    fcntl::{OFlag, open, openat},
-    sys::stat::Mode,
-    unistd::{UnlinkatFlags, unlinkat},
-};
-use pontoon_os::{MappedFile, boot_id, effective_user_id};
-use xxhash_rust::xxh3::xxh3_64;
+use tracing::warn;
 
+use super::journal_directory::{JournalDirectory, LockedFile};
 use crate::{JournalMemory, Router};
 
-/// Maximum number of proxies on one address that have a journal.
-const FILES_MAX: usize = 256;
+const WORD_BYTES: usize = size_of::<u64>();
 
 /// The file grows by a page at a time, until it has room for over a million sessions.
 const GROWTH_WORDS: usize = 512;
 const WORDS_MAX: usize = 4 << 20;
 
-/// A locked journal file. Dropping it leaves the file for the next proxy.
-pub(super) struct JournalFile {
-    directory: File,
-    name: String,
-    file: File,
+/// Invariant: unless something else has changed it, the file consists of the first `saved` words.
+/// It's deleted as soon as one of them can't be changed.
+#[derive(Debug)]
+struct JournalFile {
+    directory: JournalDirectory,
+    words: Vec<AtomicU64>,
+    locked: Option<LockedFile>,
+    saved: usize,
+}
+
+/// Gives a new router its journal, which continues the newest orphan, and all other orphans.
+pub(super) fn attach(directory: &JournalDirectory, router: &mut Router) {
+    let mut orphans = load_orphans(directory);
+    let own = orphans.pop().unwrap_or_else(|| JournalFile::new(directory));
+    router.keep_journal(Box::new(own), &directory.boot_id);
+    for orphan in orphans {
+        router.inherit_journal(Box::new(orphan), &directory.boot_id);
+    }
+    router.journal.repair();
+}
+
+/// Gives the router the journals of the proxies that have ended.
+pub(super) fn inherit_orphans(directory: &JournalDirectory, router: &mut Router) {
+    for orphan in load_orphans(directory) {
+        router.inherit_journal(Box::new(orphan), &directory.boot_id);
+    }
+}
+
+/// Skips the files that can't be read, which the next call tries again.
+fn load_orphans(directory: &JournalDirectory) -> Vec<JournalFile> {
+    let load = |locked: LockedFile| {
+        let words: Vec<_> = read(&locked).ok()?.into_iter().map(AtomicU64::new).collect();
+        Some(JournalFile { saved: words.len(), words, locked: Some(locked), directory: directory.clone() })
+    };
+    directory.orphans().into_iter().flatten().filter_map(load).collect()
 }
 
 impl JournalFile {
-    /// Gives the router the journal of a proxy that listens on `location`. An error names the path.
-    pub(super) fn attach(runtime_dir: &Path, location: &str, router: &mut Router) -> io::Result<JournalFile> {
-        let path = runtime_dir.join(format!("pontoon-proxy-{}", effective_user_id()));
-        let mut attach = || -> io::Result<JournalFile> {
-            let boot_id = boot_id().map_err(|error| io::Error::other(format!("no boot id: {error}")))?;
-            let own = JournalFile::claim(open_directory(&path)?, location)?;
-            router.keep_journal(Box::new(MappedFile::new(own.file.try_clone()?, WORDS_MAX)?), &boot_id);
-            Ok(own)
-        };
-        attach().map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
+    fn new(directory: &JournalDirectory) -> JournalFile {
+        JournalFile { directory: directory.clone(), words: Vec::new(), locked: None, saved: 0 }
     }
 
-    /// Deletes the file while it's still locked.
-    pub(super) fn remove(self) -> io::Result<()> {
-        Ok(unlinkat(&self.directory, self.name.as_str(), UnlinkatFlags::NoRemoveDir)?)
+    fn is_intact(&self, locked: &LockedFile) -> bool {
+        let expected = self.words[..self.saved].iter().map(|word| word.load(Ordering::Relaxed));
+        self.directory.contains(locked) && read(locked).is_ok_and(|found| found.into_iter().eq(expected))
     }
 
-    /// Locks the newest file that no running proxy has, or else a new one.
-    fn claim(directory: File, location: &str) -> io::Result<JournalFile> {
-        let names = (0..FILES_MAX).map(|number| format!("{:016x}.{number}", xxh3_64(location.as_bytes())));
-        let exists = |name: String| {
-            let modified =
-                open_file(&directory, &name, OFlag::empty()).ok()?.metadata().ok()?.modified().ok()?;
-            Some((modified, name))
-        };
-        let mut existing: Vec<_> = names.clone().filter_map(exists).collect();
-        existing.sort();
-        for name in existing.into_iter().rev().map(|(_, name)| name).chain(names) {
-            let file = open_file(&directory, &name, OFlag::O_CREAT)?;
-            match file.try_lock() {
-                // A proxy that is stopping may have deleted the file since it was opened.
-                Ok(()) if file.metadata()?.nlink() == 1 => return Ok(JournalFile { directory, name, file }),
-                Ok(()) | Err(TryLockError::WouldBlock) => {}
-                Err(TryLockError::Error(error)) => return Err(error),
+    /// Appends the words that the file lacks, if there is a file.
+    fn append(&mut self) -> io::Result<()> {
+        let Some(LockedFile { file, .. }) = &self.locked else { return Ok(()) };
+        for page in self.words[self.saved..].chunks(GROWTH_WORDS) {
+            let bytes: Vec<u8> = page.iter().flat_map(|word| word.load(Ordering::Relaxed).to_ne_bytes()).collect();
+            let end = (self.saved * WORD_BYTES) as u64;
+            if let Err(error) = file.write_all_at(&bytes, end) {
+                // A part of the page would get no further changes.
+                if file.set_len(end).is_err() {
+                    self.discard();
+                }
+                return Err(error);
             }
+            self.saved += page.len();
         }
-        Err(io::Error::other(format!("{FILES_MAX} proxies are already listening on this address")))
+        Ok(())
     }
 }
 
-impl JournalMemory for MappedFile {
+impl JournalMemory for JournalFile {
     fn words(&self) -> &[AtomicU64] {
-        MappedFile::words(self)
+        &self.words
+    }
+
+    fn store(&mut self, at: usize, word: u64) {
+        *self.words[at].get_mut() = word;
+        if let Some(LockedFile { file, .. }) = &self.locked
+            && at < self.saved
+            && file.write_all_at(&word.to_ne_bytes(), (at * WORD_BYTES) as u64).is_err()
+        {
+            self.discard();
+        }
     }
 
     fn grow(&mut self) -> io::Result<()> {
-        MappedFile::grow(self, GROWTH_WORDS)
+        if self.words.len() >= WORDS_MAX {
+            return Err(self.directory.explain(&io::ErrorKind::FileTooLarge.into()));
+        }
+        self.words.resize_with(self.words.len() + GROWTH_WORDS, AtomicU64::default);
+        // The next repair tries again, and reports the error.
+        drop(self.append());
+        Ok(())
+    }
+
+    fn repair(&mut self) -> io::Result<()> {
+        if self.locked.as_ref().is_some_and(|locked| !self.is_intact(locked)) {
+            warn!("the journal was deleted or changed, writing it again");
+            self.discard();
+        }
+        if self.locked.is_none() {
+            self.locked = Some(self.directory.create().map_err(|error| self.directory.explain(&error))?);
+        }
+        self.append().map_err(|error| self.directory.explain(&error))
+    }
+
+    fn discard(&mut self) {
+        self.saved = 0;
+        if let Some(Err(error)) = self.locked.take().map(LockedFile::delete) {
+            warn!(error = %self.directory.explain(&error), "cannot delete the journal");
+        }
     }
 }
 
-fn open_directory(path: &Path) -> io::Result<File> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-    let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    private(open(path, flags, Mode::empty())?.into())
-}
-
-fn open_file(directory: &File, name: &str, flags: OFlag) -> io::Result<File> {
-    let flags = flags | OFlag::O_RDWR | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    private(openat(directory, name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?.into())
-}
-
-fn private(file: File) -> io::Result<File> {
-    let metadata = file.metadata()?;
-    if metadata.uid() != effective_user_id() || metadata.mode() & 0o077 != 0 {
-        return Err(io::Error::other("other users have access to it"));
-    }
-    Ok(file)
+fn read(locked: &LockedFile) -> io::Result<Vec<u64>> {
+    let words = (locked.file.metadata()?.len() / WORD_BYTES as u64).min(WORDS_MAX as u64);
+    let mut bytes = vec![0; words as usize * WORD_BYTES];
+    locked.file.read_exact_at(&mut bytes, 0)?;
+    Ok(bytes.as_chunks().0.iter().map(|word| u64::from_ne_bytes(*word)).collect())
 }

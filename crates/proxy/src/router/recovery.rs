@@ -1,4 +1,4 @@
-//! Recovery after a crash: settles the sessions in the predecessor's [journal](crate::journal).
+//! Recovery after a crash: settles the sessions in the predecessors' [journals](crate::journal).
 //!
 //! Each session gets a requeue, which also fences its earlier writes. Unlike closing a session,
 //! that needs only the secret, so it works even if the proxy's user has changed. It's idempotent,
@@ -41,21 +41,35 @@ impl Router {
         }
     }
 
+    /// Makes the router recover from the journal of a further proxy that has ended, at any time.
+    pub fn inherit_journal(&mut self, memory: Box<dyn JournalMemory>, boot_id: &[u8]) {
+        if self.journal.inherit(memory, boot_id) {
+            self.lowest.barriers.raise_all(Stamp::UNPLACED);
+            self.ask_for_step();
+            if matches!(self.recovery, Recovery::Done) {
+                self.recovery = Recovery::Placing(Vec::new());
+            }
+        }
+    }
+
     /// Advances the recovery. No secret is sent before a later step, because that needs a route.
     pub(super) fn recover(&mut self) {
-        let mut entries = match (&mut self.recovery, self.lowest.pool.cluster_id()) {
-            (Recovery::Done, _) | (Recovery::Unbound, None) => return,
-            (Recovery::Placing(entries), _) => mem::take(entries),
-            (Recovery::Unbound, Some(cluster)) => {
-                let entries = self.journal.bind(cluster);
+        let Some(cluster) = self.lowest.pool.cluster_id() else { return };
+        let (mut entries, mut found) = match &mut self.recovery {
+            Recovery::Done => return,
+            Recovery::Placing(entries) => (mem::take(entries), Vec::new()),
+            Recovery::Unbound => {
+                let found = self.journal.bind(cluster);
                 self.secret = format!("{:x}", self.journal.secret());
-                if !entries.is_empty() {
-                    let pops = entries.iter().filter(|entry| entry.requeue.is_some()).count();
-                    info!(sessions = entries.len(), pops, "recovering from the previous proxy's journal");
-                }
-                entries
+                (Vec::new(), found)
             }
         };
+        found.extend(self.journal.bind_inherited(cluster));
+        if !found.is_empty() {
+            let pops = found.iter().filter(|entry| entry.requeue.is_some()).count();
+            info!(sessions = found.len(), pops, "recovering from a previous proxy's journal");
+        }
+        entries.append(&mut found);
         if planted(Mutant::JournalWritesIgnored) {
             entries.retain(|entry| entry.requeue.is_some());
         }

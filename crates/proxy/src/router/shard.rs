@@ -182,9 +182,7 @@ impl Shard {
             self.review_routes(now, shared.counts);
             self.review_choice(now, shared.counts);
             self.send_heartbeats(shared.name, now);
-            if shared.journal.problem().is_some() {
-                self.report_missing_journal();
-            }
+            self.report_journal(shared.journal.problem().is_some());
         }
         if self.swept_at + self.sweep_period <= now {
             self.swept_at = now;
@@ -193,7 +191,7 @@ impl Shard {
         for session in self.sessions.ended.drain(..) {
             shared.journal.remove(session);
         }
-        self.send_calls(shared.secret, now);
+        self.send_calls(shared, now);
         let served_at = *self.served_at.get_or_insert(now);
         self.barriers.set_stalled(self.is_stalled(now), now);
         self.wakes_all |=
@@ -280,11 +278,12 @@ impl Shard {
         }
     }
 
-    fn report_missing_journal(&mut self) {
+    fn report_journal(&mut self, is_missing: bool) {
         for (connection, probe) in &mut self.probes {
-            if !probe.has_reported_journal && self.pool.is_ready(*connection) {
-                probe.has_reported_journal = true;
-                self.pool.send(*connection, Purpose::Report, control(&["NOJOURNAL"]));
+            if probe.is_journal_missing != is_missing && self.pool.is_ready(*connection) {
+                probe.is_journal_missing = is_missing;
+                let report = if is_missing { "NOJOURNAL" } else { "JOURNAL" };
+                self.pool.send(*connection, Purpose::Report, control(&[report]));
             }
         }
     }
@@ -323,7 +322,7 @@ impl Shard {
 
     /// Sends the session requests that are due. All are safe to retry: at worst, an unused session
     /// expires.
-    fn send_calls(&mut self, secret: &str, now: Duration) {
+    fn send_calls(&mut self, shared: &Shared, now: Duration) {
         let Some(connection) = self.connection_for_calls(now) else { return };
         let probe = self.probes.entry(connection).or_default();
         // Waiting clients must leave room for the renewal of the open sessions.
@@ -335,8 +334,10 @@ impl Shard {
             probe.calls += 1;
             probe.opening += usize::from(call == Call::Open);
             let request = match call {
-                Call::Open => control(&["OPEN", secret]),
+                Call::Open => control(&["OPEN", shared.secret]),
                 Call::Requeue(session, seq) => {
+                    let inherited = shared.journal.inherited_secret(session).map(|secret| format!("{secret:x}"));
+                    let secret = inherited.as_deref().unwrap_or(shared.secret);
                     control(&["REQUEUE", secret, &session.to_string(), &seq.to_string()])
                 }
                 Call::KeepAlive(session) => WireRequest::KeepAlive { sid: session.0 },

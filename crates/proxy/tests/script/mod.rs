@@ -21,6 +21,7 @@ use pontoon_connection::protocol::{
     Announcement, ApplyState, Condition, Control, Notice, REQUEUES_NON_BLOCKING_POPS, ReportedState, Role,
     Status,
 };
+use pontoon_kv::Grant;
 use pontoon_proxy::{Admission, LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{
     FrameParser, Parsed, RequestLimits, RequestParser,
@@ -84,6 +85,10 @@ pub struct Script {
     pub expired_session: Option<u64>,
     /// The requeues that the servers have answered.
     pub requeues: Vec<String>,
+    /// The grant of each of these requeues.
+    pub requeue_grants: Vec<Grant>,
+    /// The secret with which the proxy's links must begin.
+    pub secret: String,
     /// The replies to the next requeues, instead of `:1`.
     pub requeue_replies: VecDeque<Reply>,
     /// The error with which the servers refuse to close a session.
@@ -139,6 +144,8 @@ impl Script {
             renewals: 0,
             expired_session: None,
             requeues: Vec::new(),
+            requeue_grants: Vec::new(),
+            secret: "abc".into(),
             requeue_replies: VecDeque::new(),
             close_error: None,
             session_error: None,
@@ -411,9 +418,10 @@ impl Script {
                     bulk(&self.sessions.to_string())
                 }
                 WireRequest::Plain(words)
-                    if let Some(Control::Requeue(_, session, seq)) = Control::parse(&words) =>
+                    if let Some(Control::Requeue(grant, session, seq)) = Control::parse(&words) =>
                 {
                     self.requeues.push(format!("{name} < REQUEUE {session} {seq}"));
+                    self.requeue_grants.push(grant);
                     self.requeue_replies.pop_front().unwrap_or(Reply::Integer(1))
                 }
                 WireRequest::Plain(_) => {
@@ -462,7 +470,7 @@ impl Script {
             {
                 let text = String::from_utf8(words.join(&b' ')).expect("requests are text");
                 let id = (1 << 52) + client;
-                let begin = format!("PROXY BEGIN 5 ours {} {id} abc", slots_of(server, true).shard());
+                let begin = format!("PROXY BEGIN 5 ours {} {id} {}", slots_of(server, true).shard(), self.secret);
                 match known_links.insert(link.id) {
                     false => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
                     true if text == begin => lines.push(format!("{client} -> {server}")),

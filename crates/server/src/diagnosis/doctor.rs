@@ -187,7 +187,7 @@ fn of_cluster(case: &Case, latest: &Frame) -> Vec<Problem> {
     {
         let sentence = format!(
             "The proxy {} can't write its journal, so a crash would lose popped jobs. See its log, and \
-             restart it with a writable --runtime-dir.",
+             make sure that its --runtime-dir is writable and has free space.",
             proxy.name
         );
         add(Cause::NoProxyJournal, sentence, "status");

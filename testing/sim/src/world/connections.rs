@@ -204,7 +204,7 @@ impl State {
             Control::Requeue(grant, session, seq) => {
                 return requeue(Credentials { grant: Some(grant), ..Credentials::DEFAULT }, session, seq);
             }
-            Control::Credentials(_) | Control::NoJournal => unreachable!("a simulated proxy has no files"),
+            Control::Credentials(_) | Control::NoJournal | Control::Journal => unreachable!("a simulated proxy has no files"),
             Control::Id(_) => unreachable!("only the driver reports the id"),
             Control::Streams => unreachable!("a simulated transport needs no handshake"),
             Control::OtherVersion(_) => unreachable!("there's one version"),

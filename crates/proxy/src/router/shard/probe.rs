@@ -37,7 +37,7 @@ pub(super) struct Probe {
     /// The status that the proxy last reported on this connection.
     pub(super) credentials: CredentialStatus,
     /// Whether the proxy has reported on this connection that it lacks a journal.
-    pub(super) has_reported_journal: bool,
+    pub(super) is_journal_missing: bool,
     /// Whether the proxy has reported its id on this connection.
     pub(super) has_reported_id: bool,
     /// The error of the latest heartbeat.

@@ -58,8 +58,8 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             state.client.labels().proxy_id = Some(id);
             Action::Reply(Reply::Ok)
         }
-        Control::NoJournal => {
-            state.client.labels().proxy_lacks_journal = true;
+        Control::NoJournal | Control::Journal => {
+            state.client.labels().proxy_lacks_journal = control == Control::NoJournal;
             Action::Reply(Reply::Ok)
         }
         Control::Open(grant) => {
