@@ -148,6 +148,7 @@ pub use log::flush_threshold;
 pub use message::{HardState, Message, MessageKind, SnapshotMeta};
 pub use overload::Overload;
 pub use pontoon_kv::DiskSpace;
+pub use read_index::{KeyHash, key_hashes, written_key_hashes};
 pub use replica::Replica;
 pub use status::{ApplyState, Role, Status};
 pub use topology::{Masters, Topology};

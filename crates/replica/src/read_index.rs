@@ -29,8 +29,9 @@ use pontoon_kv::{
 use raft::{RawNode, StateRole, eraftpb};
 
 pub(crate) use self::pending_writes::Horizon;
+pub use self::pending_writes::{KeyHash, key_hashes, written_key_hashes};
 use self::{
-    pending_writes::{KEYS_MAX, KeyHash, PendingWrites, key_hashes},
+    pending_writes::{KEYS_MAX, PendingWrites},
     read_quorum::ReadQuorum,
     reads::{ReadIndexRequest, Reads},
 };
@@ -73,6 +74,11 @@ impl ReadIndex {
     pub(crate) fn on_forwarded_writes(&mut self, proposal: &Message, raft: &Raft) {
         let keys = decode_keys(&proposal.context).take(KEYS_MAX);
         self.pending_writes.add_forwarded(proposal.from, keys, next_index(raft));
+    }
+
+    /// Whether this leader has yet to append a forwarded write of one of the read's keys.
+    pub(crate) fn follows_forwarded_write(&self, read: &Command, raft: &Raft) -> bool {
+        self.pending_writes.has_forwarded(read, next_index(raft))
     }
 
     /// Takes note of the time and the pending writes in a leader's response, before raft-rs ends

@@ -149,3 +149,19 @@ fn a_leader_reports_a_forwarded_write_only_to_the_other_followers() {
     assert_eq!(reported, [0, 12]);
     assert!(leader.acknowledge(2, 1).contains(&"n3 < append 1+0 commit 1".to_string()));
 }
+
+#[test]
+fn a_leaders_logged_read_follows_a_forwarded_write_that_waits_for_the_same_append() {
+    let (mut leader, mut follower) = (Script::leader(3), Script::follower());
+    leader.disk_hangs = true;
+    leader.client(1, "INCR other");
+    follower.client(1, "INCR k");
+    leader.step(Input::Message(message_of(&follower, MessageKind::Propose, 2, &leader)));
+    let before = leader.replica.status().last;
+    leader.request(2, Request::LoggedRead(command("EXISTS l")));
+    assert_eq!(leader.replica.status().last, before, "other reads share the next append");
+    leader.request(3, Request::LoggedRead(command("EXISTS k")));
+    assert_eq!(leader.replica.status().last.0, before.0 + 2, "the earlier read and the write are appended");
+    leader.acknowledge(2, 3);
+    assert_eq!(answers(leader.acknowledge(3, 3)), ["1: 1", "2: 0"], "the read comes after the write");
+}

@@ -19,7 +19,7 @@ const COMMAND_KEYS_MAX: usize = 64;
 pub(super) const KEYS_MAX: usize = 4_096;
 
 /// The hash of a database and a key. It's part of the peer protocol.
-pub(super) type KeyHash = u32;
+pub type KeyHash = u32;
 
 /// A point in a member's progress. A read waits for one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -84,8 +84,8 @@ impl Write {
 impl PendingWrites {
     /// Records a command of this member's clients. `index` follows the last entry in the log.
     pub(super) fn add_own(&mut self, number: u64, command: &Command, index: Index) {
-        let writes = command.parts().iter().filter(|part| !part.spec().has(READONLY));
-        hashes(writes).for_each(|key| self.push(key, Write { origin: Origin::Own(number), index }));
+        written_key_hashes(command)
+            .for_each(|key| self.push(key, Write { origin: Origin::Own(number), index }));
     }
 
     /// Records the keys that a follower has announced with its proposals.
@@ -162,6 +162,12 @@ impl PendingWrites {
         self.writes_of(key).find(|write| write.origin != Origin::Forwarded(follower)).map(|write| write.index)
     }
 
+    /// Whether a forwarded write of one of the read's keys is waiting for the append at `index`.
+    pub(super) fn has_forwarded(&self, read: &Command, index: Index) -> bool {
+        let is_waiting = |write: &Write| matches!(write.origin, Origin::Forwarded(_)) && write.index == index;
+        key_hashes(read).any(|key| self.writes_of(key).any(is_waiting))
+    }
+
     /// Returns a key's writes, latest first.
     fn writes_of(&self, key: KeyHash) -> impl Iterator<Item = &Write> {
         // Most keys have no write, and `contains` is several times faster than a search.
@@ -172,8 +178,13 @@ impl PendingWrites {
 }
 
 /// Returns the hashes of the keys that a read names.
-pub(super) fn key_hashes(read: &Command) -> impl Iterator<Item = KeyHash> {
+pub fn key_hashes(read: &Command) -> impl Iterator<Item = KeyHash> {
     hashes(read.parts().iter())
+}
+
+/// Returns the hashes of the keys that a command names and may change.
+pub fn written_key_hashes(command: &Command) -> impl Iterator<Item = KeyHash> {
+    hashes(command.parts().iter().filter(|part| !part.spec().has(READONLY)))
 }
 
 fn hashes<'a>(parts: impl Iterator<Item = &'a Command>) -> impl Iterator<Item = KeyHash> {

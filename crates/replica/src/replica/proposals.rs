@@ -70,8 +70,24 @@ impl Replica {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Busy(self.apply_lag.overload()))));
             return;
         }
+        if !self.requests.forwarded().entries().is_empty() {
+            self.append_before(&request);
+        }
         if let Err(refusal) = self.queue_request(ticket, sender, request) {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::Refused(refusal))));
+        }
+    }
+
+    /// An append begins with the leader's own requests, so a logged read would overtake the
+    /// forwarded writes that are waiting for it. Those of the read's keys get an earlier append.
+    fn append_before(&mut self, request: &Request) {
+        let read = match request {
+            Request::LoggedRead(command) | Request::Guarded(Guard::Trial, command) => command,
+            Request::WithId(_, command) if command.is_read() && !request.is_once() => command,
+            _ => return,
+        };
+        if !self.new_server.has_left() && self.read_index.follows_forwarded_write(read, &self.raft) {
+            self.propose_now();
         }
     }
 
@@ -167,8 +183,14 @@ impl Replica {
     /// commit: DeWitt et al., SIGMOD 1984). If the disks of a majority are faster, the leader
     /// doesn't wait for its own disk, unless too many bytes are pending there.
     pub(super) fn propose(&mut self) {
+        if !(self.leads() && self.append_in_flight()) {
+            self.propose_now();
+        }
+    }
+
+    fn propose_now(&mut self) {
         let disk_is_behind = self.writes.disk().pending_bytes() > self.config.uncommitted_bytes_max;
-        if self.leader().is_none() || self.leads() && (self.append_in_flight() || disk_is_behind) {
+        if self.leader().is_none() || self.leads() && disk_is_behind {
             return;
         }
         // A stopped server keeps its requests, because they may be meant for the child.
