@@ -1,8 +1,10 @@
 //! The state machine of a connection.
 
+mod arrival;
 mod followers;
 mod host;
 mod invalidations;
+mod lookahead;
 mod phase;
 mod running;
 mod submission;
@@ -25,6 +27,7 @@ use self::{
     followers::{Follower, Followers},
     host::{reply_protocol, wording},
     invalidations::Fetch,
+    lookahead::Lookahead,
     phase::{Close, Phase},
     running::Running,
     timers::Timers,
@@ -42,8 +45,9 @@ use crate::{
 ///
 /// Call [`advance`](Self::advance) after any call that changes the machine, after the client reads
 /// replies, when the waker fires, and at [`wake_at`](Self::wake_at). Whenever it returns true, you
-/// may pass in one more request, provided that the machine [admits](Self::admits) it. Finally,
-/// write the output and check [`end`](Self::end).
+/// may pass in one more request, provided that the machine [admits](Self::admits) it. Otherwise,
+/// let it [preview](Self::preview) the requests that are waiting. Finally, write the
+/// output and check [`end`](Self::end).
 ///
 /// Invariants:
 ///
@@ -64,6 +68,8 @@ pub struct ConnectionMachine<S> {
     /// Set after a request was refused or has timed out, until [`Self::end_refusal`].
     refusal: Option<NotExecuted>,
     fetch: Option<Box<Fetch>>,
+    /// Set once a request has had to wait for a read, or a read for another connection's write.
+    lookahead: Option<Box<Lookahead>>,
     waker: Waker,
 }
 
@@ -81,6 +87,7 @@ impl<S> ConnectionMachine<S> {
             read_indexes: Vec::new(),
             refusal: None,
             fetch: None,
+            lookahead: None,
             waker,
         }
     }
@@ -93,6 +100,7 @@ impl<S> ConnectionMachine<S> {
         if self.pipeline.has_postponed() {
             self.resume_postponed(host, now);
         }
+        self.interrupt_wait();
         let may_begin = self.may_begin(host);
         if let Some((request, timer)) = self.unsent.take_if(|_| may_begin) {
             self.begin_request(request, timer, host, now);
@@ -111,7 +119,14 @@ impl<S> ConnectionMachine<S> {
         let is_ready = (self.is_idle() || self.takes_follower(host))
             && self.may_begin(host)
             && !(self.awaits_answer() && host.has_messages());
-        if self.timers.advance_stall(!is_ready && !self.is_waiting(), host, now) {
+        if !is_ready || self.lookahead.is_some() {
+            self.review_queued_writes(is_ready, host, now);
+        }
+        if self.timers.advance_stall(
+            !is_ready && !self.is_waiting() && self.held_until().is_none(),
+            host,
+            now,
+        ) {
             host.on_disconnect("the client hasn't read any replies for a minute");
             self.phase = Phase::Cut;
         }
@@ -348,7 +363,7 @@ impl<S> ConnectionMachine<S> {
     /// The time at which the machine must advance, even if nothing else happens.
     pub fn wake_at(&self) -> Option<Instant> {
         let task_at = self.running().and_then(|running| running.wake_at);
-        [task_at, self.phase.until(), self.timers.wake_at()].into_iter().flatten().min()
+        [task_at, self.held_until(), self.phase.until(), self.timers.wake_at()].into_iter().flatten().min()
     }
 
     /// Returns the memory used by requests and by replies that aren't encoded yet, in bytes.

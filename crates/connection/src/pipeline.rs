@@ -156,6 +156,21 @@ impl Pipeline {
         self.order.access(request, chaining)
     }
 
+    /// Like [`access`](Pipeline::access), but puts a read into the log if it can, so that the write
+    /// behind it needn't wait.
+    pub(crate) fn access_before_write(
+        &self,
+        request: &Request,
+        chaining: impl FnOnce() -> Chaining,
+    ) -> Option<Access> {
+        self.order.access_before_write(request, chaining)
+    }
+
+    /// Whether any read is unanswered.
+    pub(crate) fn has_reads(&self) -> bool {
+        self.order.has_reads()
+    }
+
     /// Adds a request that has this [`access`](Pipeline::access). Returns the request's number, and
     /// the request to submit to the core.
     pub(crate) fn submit(

@@ -12,6 +12,7 @@
 //! - [`Notice::Messages`] carries a subscriber's position, from which another server can resume.
 
 mod notice;
+mod queue_report;
 
 use std::{ops::Range, str::FromStr, time::Duration};
 
@@ -20,7 +21,10 @@ use pontoon_kv::{Database, Grant, Index, NodeId, ProxyId, Seq, SessionId, Topic}
 pub use pontoon_replica::{ApplyState, Condition};
 use pontoon_resp::{Reply, cluster::ShardId, encode_request_start, encode_word};
 
-pub use self::notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice};
+pub use self::{
+    notice::{Cause, Changes, Notice, ReportedState, Role, Status, UnknownNotice},
+    queue_report::QueueReport,
+};
 
 /// The first word of every envelope and control request.
 pub const PROXY: &str = "PROXY";
@@ -133,13 +137,16 @@ pub struct CredentialStatus {
     pub is_unusable: bool,
 }
 
-/// The reply to `PROXY BEGIN`: `+OK member` or `+ANONYMOUS member`.
+/// The reply to `PROXY BEGIN`: `+OK member QUEUED` or `+ANONYMOUS member QUEUED`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Greeting {
     /// Whether the client must authenticate before it can run commands.
     pub is_anonymous: bool,
     /// The server that the link has reached, which may differ from the address's previous owner.
     pub member: Option<NodeId>,
+    /// Whether the server takes a [`QueueReport`]. One that doesn't would reply to it, and the proxy
+    /// would take that for the reply to a client's request.
+    pub takes_reports: bool,
 }
 
 /// The prefix that a proxy adds to a client's request.
@@ -244,14 +251,16 @@ impl Greeting {
     pub fn parse(frame: &[u8]) -> Greeting {
         let mut words = frame.trim_ascii_end().split(|byte| *byte == b' ');
         let is_anonymous = words.next() == Some(b"+ANONYMOUS");
-        Greeting { is_anonymous, member: words.next().and_then(number).map(NodeId) }
+        let member = words.next().and_then(number).map(NodeId);
+        Greeting { is_anonymous, member, takes_reports: words.next() == Some(b"QUEUED") }
     }
 }
 
 impl From<Greeting> for Reply {
-    fn from(Greeting { is_anonymous, member }: Greeting) -> Reply {
+    fn from(Greeting { is_anonymous, member, takes_reports }: Greeting) -> Reply {
         let status = if is_anonymous { "ANONYMOUS" } else { "OK" };
-        Reply::Status(member.map_or(status.into(), |member| format!("{status} {member}").into()))
+        let reports = if takes_reports { " QUEUED" } else { "" };
+        Reply::Status(member.map_or(status.into(), |member| format!("{status} {member}{reports}").into()))
     }
 }
 

@@ -5,6 +5,8 @@
 //! the commands in one atomic step. Connection commands are left out of the batch, and the server
 //! answers them afterward.
 
+mod scanner;
+
 use std::{collections::BTreeMap, mem};
 
 use bytes::Bytes;
@@ -16,6 +18,7 @@ use pontoon_kv::{
 use pontoon_replica::Request;
 use pontoon_resp::Reply;
 
+pub use self::scanner::Scanner;
 use crate::{Action, Progress, Task, copies, reply};
 
 const COMMAND_OVERHEAD_BYTES: u64 = 128;
@@ -67,6 +70,14 @@ impl Transaction {
     /// transaction.
     pub fn queued(&self) -> Option<(usize, u64)> {
         self.queue.as_ref().map(|queue| (queue.len, queue.bytes))
+    }
+
+    /// Returns a scanner for the connection's next requests. `database` is the selected one.
+    pub fn scanner(&self, database: Database) -> Scanner {
+        match &self.queue {
+            Some(queue) => Scanner::new(queue.database, Some(&queue.commands)),
+            None => Scanner::new(database, None),
+        }
     }
 
     /// Number of watched keys.

@@ -4,4 +4,5 @@ mod blocking;
 mod following;
 mod phases;
 mod protocol;
+mod queued_writes;
 pub mod support;

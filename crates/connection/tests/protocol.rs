@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use pontoon_connection::protocol::{
     Announcement, ApplyState, Cause, Changes, Condition, Control, CredentialStatus, Envelope, Greeting,
-    Notice, Position, REQUEUES_NON_BLOCKING_POPS, ReportedState, Role, Status,
+    Notice, Position, QueueReport, REQUEUES_NON_BLOCKING_POPS, ReportedState, Role, Status,
 };
-use pontoon_kv::{Database, Grant, NodeId, Seq, SessionId, Topic};
-use pontoon_resp::Reply;
+use pontoon_kv::{Command, Database, Grant, NodeId, Seq, SessionId, Topic};
+use pontoon_resp::{Reply, encode_request};
 
 fn words(text: &'static str) -> Vec<Bytes> {
     text.split(' ').map(Bytes::from).collect()
@@ -130,6 +130,27 @@ fn unordered_links_keep_their_encoding() {
 }
 
 #[test]
+fn queue_reports_keep_their_encoding() {
+    let queued =
+        |request: &[Bytes]| QueueReport::Queued(Command::parse(Database::new(2).unwrap(), request).unwrap());
+    let long = Bytes::from("x".repeat(65));
+    let shortened = [words("PROXY QUEUED 2 set"), vec![long.clone(), Bytes::new()]].concat();
+    for (report, expected) in [
+        (QueueReport::Cleared, words("PROXY QUEUED")),
+        (queued(&words("XGROUP DESTROY k g")), words("PROXY QUEUED 2 xgroup DESTROY k g")),
+        (queued(&["SET".into(), long.clone(), long]), shortened),
+    ] {
+        let (mut sent, mut encoded) = (BytesMut::new(), BytesMut::new());
+        report.encode(&mut sent);
+        encode_request(&expected, &mut encoded);
+        assert_eq!(sent, encoded);
+    }
+    assert_eq!(QueueReport::parse(&words("PROXY QUEUED 2 DEL k")), Some(queued(&words("DEL k"))));
+    assert_eq!(QueueReport::parse(&words("PROXY QUEUED")), Some(QueueReport::Cleared));
+    assert_notice(Notice::Contended, "*1 +contended");
+}
+
+#[test]
 fn credential_reports_keep_their_encoding() {
     for (request, expiry_s, is_unusable) in
         [("PROXY CREDENTIALS 300 0", 300, false), ("PROXY CREDENTIALS 0 1", 0, true)]
@@ -141,13 +162,15 @@ fn credential_reports_keep_their_encoding() {
 
 #[test]
 fn greetings_keep_their_encoding() {
-    for (status, is_anonymous, member) in [
-        ("OK", false, None),
-        ("ANONYMOUS", true, None),
-        ("OK 4", false, Some(4)),
-        ("ANONYMOUS 4", true, Some(4)),
+    for (status, is_anonymous, member, takes_reports) in [
+        ("OK", false, None, false),
+        ("ANONYMOUS", true, None, false),
+        ("OK 4", false, Some(4), false),
+        ("ANONYMOUS 4", true, Some(4), false),
+        ("OK 4 QUEUED", false, Some(4), true),
+        ("ANONYMOUS 4 QUEUED", true, Some(4), true),
     ] {
-        let greeting = Greeting { is_anonymous, member: member.map(NodeId) };
+        let greeting = Greeting { is_anonymous, member: member.map(NodeId), takes_reports };
         assert_eq!(Greeting::parse(format!("+{status}\r\n").as_bytes()), greeting);
         assert_eq!(Reply::from(greeting), Reply::Status(status.into()));
     }

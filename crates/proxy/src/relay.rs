@@ -31,6 +31,7 @@ mod merge;
 mod placement;
 mod pops;
 mod queue;
+mod queued_writes;
 mod request;
 mod sharing;
 mod steering;
@@ -47,6 +48,7 @@ use self::{
     client::{Client, UNAUTHENTICATED_BYTES_MAX},
     lane::Lane,
     lanes::Lanes,
+    queued_writes::QueuedWrites,
     request::PendingRequest,
     steering::Steering,
 };
@@ -85,6 +87,7 @@ pub struct Relay {
     client: Client,
     lanes: Lanes,
     steering: Steering,
+    queued_writes: QueuedWrites,
     arrival: Arrival,
     input: InputActivity,
     /// Set once the client has closed its connection.
@@ -111,6 +114,7 @@ impl Relay {
             client: Client::new(id),
             lanes: Lanes::new(),
             steering: Steering::default(),
+            queued_writes: QueuedWrites::default(),
             arrival: Arrival::default(),
             input: InputActivity::default(),
             hangup: None,
@@ -194,6 +198,7 @@ impl Relay {
             self.log_in_on_all_shards(env);
             self.lanes.pause_early_lanes(&self.client);
         }
+        self.queued_writes.review(&mut self.lanes, &self.client, env);
     }
 
     /// Returns when to call [`advance`](Relay::advance) next, or `None` if no timer is pending.

@@ -10,6 +10,7 @@ mod local_reads;
 mod login;
 mod pipelines;
 mod pops;
+mod queued_writes;
 mod recovery;
 mod relay;
 mod retries;

@@ -1,11 +1,12 @@
 //! The interface between a connection's state machine and its driver.
 
 use std::{
+    sync::Arc,
     task::Waker,
     time::{Duration, Instant},
 };
 
-use pontoon_kv::Refusal;
+use pontoon_kv::{Command, Database, Refusal};
 use pontoon_replica::{NotExecuted, Request};
 use pontoon_resp::{
     ErrorCode, Protocol, Reply, Sink,
@@ -14,10 +15,11 @@ use pontoon_resp::{
 
 use crate::{
     REQUEST_TIMEOUT_DEFAULT, RequestTimer,
-    notify::Portion,
+    notify::{Portion, QueuedWrites},
     protocol::Status,
     reply::{self, Outcome, Wording},
     tracking::{Recipient, Tracking},
+    transaction::Scanner,
 };
 
 /// The driver's side of a [`ConnectionMachine`](super::ConnectionMachine). No method may block.
@@ -42,6 +44,21 @@ pub trait Host {
     /// Asks whether the connection may put up to 1,024 cheap requests in flight before the server
     /// has shown that it can keep up. A server must not grant this to many connections at once.
     fn admit_burst(&mut self) -> bool {
+        true
+    }
+
+    /// The server's table of queued writes. Without one, reads may overtake those.
+    fn queued_writes(&self) -> Option<&Arc<QueuedWrites>> {
+        None
+    }
+
+    /// Returns a scanner for the requests that the driver hasn't interpreted yet.
+    fn scanner(&self) -> Scanner {
+        Scanner::new(Database::FIRST, None)
+    }
+
+    /// Whether the client's user has the permissions for a command.
+    fn may_execute(&self, _command: &Command) -> bool {
         true
     }
 

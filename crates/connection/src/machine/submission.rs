@@ -2,10 +2,15 @@
 
 use std::time::Instant;
 
+use bytes::Bytes;
 use pontoon_replica::{Answer, Request};
 
 use super::{ConnectionMachine, Host, host::reply_protocol};
-use crate::{RequestTimer, pipeline::Chaining};
+use crate::{
+    RequestTimer,
+    pipeline::Chaining,
+    protocol::{Cause, Notice},
+};
 
 impl<S> ConnectionMachine<S> {
     pub(super) fn begin_request(
@@ -18,10 +23,22 @@ impl<S> ConnectionMachine<S> {
         if let Some(refusal) = self.refusal() {
             return self.refuse(refusal, &timer, host);
         }
-        let Some(access) = self.pipeline.access(&request, || chaining(host)) else {
+        let access = if self.holds(&request, host, now) {
+            // The other clients of a shared link mustn't wait. This one retries on its own link.
+            if matches!(request, Request::UnorderedRead { .. }) {
+                return self.pipeline.notify([Notice::Refused(Cause::Deferred, Bytes::new())]);
+            }
+            None
+        } else if self.lookahead.as_ref().is_some_and(|lookahead| lookahead.is_contended) {
+            self.pipeline.access_before_write(&request, || chaining(host))
+        } else {
+            self.pipeline.access(&request, || chaining(host))
+        };
+        let Some(access) = access else {
             self.unsent = Some((request, timer));
             return;
         };
+        self.on_submit(&request);
         timer.start(now);
         self.limit.on_submit(self.pipeline.in_flight(), now, host.request_timeout());
         self.limit.on_command(request.command(), || host.admit_burst());

@@ -72,7 +72,10 @@ impl<S> ConnectionMachine<S> {
         if let Some(refusal) = self.refusal() {
             return self.refuse(refusal, &running.timer, host);
         }
-        if !self.pipeline.is_empty() {
+        let is_held = running.task.request.as_ref().is_some_and(|first| self.holds(first, host, now));
+        // The end of a wait may have added a notice.
+        self.pipeline.encode(host.output());
+        if is_held || !self.pipeline.is_empty() {
             self.task = Some(running);
             return;
         }
@@ -113,6 +116,7 @@ impl<S> ConnectionMachine<S> {
         match running.resume(host.state(), is_closing, &self.waker, now) {
             Progress::Submit(request) => {
                 let number = self.pipeline.skip();
+                self.on_submit(&request);
                 self.begin_fetch(number, running.timer.command, &request, host);
                 running.submit(number, request, host, now);
                 // The task may also wait for a time.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pontoon_kv::{Gap, Index, Message, Observer, Touch, WriteBatch};
 use pontoon_resp::cluster::SlotRange;
 
-use super::{BlockedClients, Subscribers, Trackers};
+use super::{BlockedClients, QueuedWrites, Subscribers, Trackers};
 
 /// The channel on which Sentinel clients are told about a new leader.
 pub const SWITCH_MASTER: &str = "+switch-master";
@@ -19,6 +19,8 @@ pub struct Notifier {
     pub subscribers: Arc<Subscribers>,
     /// Clients that use client-side caching.
     pub trackers: Arc<Trackers>,
+    /// Clients whose reads are waiting for writes that haven't reached the log.
+    pub queued_writes: Arc<QueuedWrites>,
 }
 
 impl Notifier {

@@ -103,10 +103,29 @@ impl Order {
             // stream of reads there.
             return (self.logged_reads == 0).then_some(Access::Read);
         }
-        if command.is_quick() {
-            return Some(Access::LoggedRead);
+        logged_access(command, chaining)
+    }
+
+    /// Like [`access`](Order::access), but puts a read into the log if it can.
+    pub(crate) fn access_before_write(
+        &self,
+        request: &Request,
+        chaining: impl FnOnce() -> Chaining,
+    ) -> Option<Access> {
+        let chaining = chaining();
+        if let Request::Plain(command) = request
+            && command.is_read()
+            && self.chained == 0
+            && let Some(access) = logged_access(command, || chaining)
+        {
+            return (self.reads == 0).then_some(access);
         }
-        (fits_chain(command) && chaining() != Chaining::Never).then_some(Access::Guarded(Guard::Trial))
+        self.access(request, || chaining)
+    }
+
+    /// Whether any read is in flight, in the log or outside it.
+    pub(crate) fn has_reads(&self) -> bool {
+        self.reads + self.logged_reads + self.chained > 0
     }
 
     /// Whether a read in flight needs a new read index.
@@ -142,6 +161,14 @@ impl Order {
             Access::Guarded(_) => Some(&mut self.chained),
         }
     }
+}
+
+/// Returns how a read can go through the log, if it can.
+fn logged_access(read: &Command, chaining: impl FnOnce() -> Chaining) -> Option<Access> {
+    if read.is_quick() {
+        return Some(Access::LoggedRead);
+    }
+    (fits_chain(read) && chaining() != Chaining::Never).then_some(Access::Guarded(Guard::Trial))
 }
 
 fn fits_chain(command: &Command) -> bool {

@@ -9,9 +9,13 @@ use std::{
 use bytes::BytesMut;
 use pontoon_connection::{
     Action, ConnectionMachine, End, Host, RequestTimer,
+    notify::QueuedWrites,
     tracking::{Recipient, Tracking},
 };
-use pontoon_kv::registry::{PING, Spec};
+use pontoon_kv::{
+    Command,
+    registry::{PING, Spec},
+};
 use pontoon_replica::{Answer, Outage, Request};
 use pontoon_resp::{Protocol, Sink};
 
@@ -34,6 +38,10 @@ pub struct TestHost {
     pub submitted: Vec<u32>,
     /// The latest request.
     pub request: Option<Request>,
+    /// All requests that the test hasn't taken.
+    pub requests: Vec<Request>,
+    pub queued_writes: Option<Arc<QueuedWrites>>,
+    pub is_read_only: bool,
     output: BytesMut,
     state: (),
 }
@@ -46,8 +54,17 @@ impl Host for TestHost {
     }
 
     fn submit(&mut self, number: u32, request: Request) {
+        self.requests.push(request.clone());
         self.request = Some(request);
         self.submitted.push(number);
+    }
+
+    fn queued_writes(&self) -> Option<&Arc<QueuedWrites>> {
+        self.queued_writes.as_ref()
+    }
+
+    fn may_execute(&self, command: &Command) -> bool {
+        !self.is_read_only || command.is_read()
     }
 
     fn output(&mut self) -> &mut impl Sink {
@@ -126,6 +143,9 @@ impl Driver {
             disconnects: Vec::new(),
             submitted: Vec::new(),
             request: None,
+            requests: Vec::new(),
+            queued_writes: None,
+            is_read_only: false,
             output: BytesMut::new(),
             state: (),
         };

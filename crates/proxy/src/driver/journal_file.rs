@@ -71,7 +71,8 @@ impl JournalFile {
     fn append(&mut self) -> io::Result<()> {
         let Some(LockedFile { file, .. }) = &self.locked else { return Ok(()) };
         for page in self.words[self.saved..].chunks(GROWTH_WORDS) {
-            let bytes: Vec<u8> = page.iter().flat_map(|word| word.load(Ordering::Relaxed).to_ne_bytes()).collect();
+            let bytes: Vec<u8> =
+                page.iter().flat_map(|word| word.load(Ordering::Relaxed).to_ne_bytes()).collect();
             let end = (self.saved * WORD_BYTES) as u64;
             if let Err(error) = file.write_all_at(&bytes, end) {
                 // A part of the page would get no further changes.

@@ -19,7 +19,7 @@ mod session;
 use std::{mem, time::Duration};
 
 use bytes::Bytes;
-use pontoon_connection::protocol::{Cause, Notice, ReportedState};
+use pontoon_connection::protocol::{Cause, Notice, QueueReport, ReportedState};
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use self::{
@@ -409,6 +409,7 @@ impl Lane {
             }
             Notice::Invalidation(push) if holds_replies => self.link.held_mut().invalidations.push(push),
             Notice::Invalidation(push) => client.pass_invalidation(push),
+            Notice::Contended => self.number_leading_reads(env.now),
             Notice::Redirect => client.on_redirect(),
             Notice::State(state) if holds_replies => self.on_state(state, client, env),
             Notice::Resolved(words) if first.is_some_and(|first| first.kind.blocks()) => {
@@ -675,6 +676,21 @@ impl Lane {
 
     pub(super) fn set_barrier(&mut self, barrier: Option<Barrier>) {
         self.outbox.set_barrier(barrier);
+    }
+
+    /// Whether the lane's next write would wait for its reads, its shared write or a session.
+    pub(super) fn queues_writes(&self) -> bool {
+        self.link.is_ready() && self.barrier().is_none() && self.outbox.queues_writes()
+    }
+
+    /// See [`Outbox::number_leading_reads`].
+    pub(super) fn number_leading_reads(&mut self, now: Duration) {
+        self.outbox.number_leading_reads(now);
+    }
+
+    /// See [`Link::report_queue`].
+    pub(super) fn report(&mut self, report: &QueueReport) -> Option<u64> {
+        self.link.report_queue(report)
     }
 
     /// Whether a server may still execute one of the lane's writes.

@@ -9,7 +9,7 @@ use std::{mem, sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use pontoon_clerk::machine::Endpoint;
 use pontoon_connection::protocol::{
-    Cause, Envelope, Greeting, Notice, PROXY, Position, ReportedState, VERSION,
+    Cause, Envelope, Greeting, Notice, PROXY, Position, QueueReport, ReportedState, VERSION,
 };
 use pontoon_kv::NodeId;
 use pontoon_resp::{FrameParser, cluster::ShardId, encode_request};
@@ -119,6 +119,8 @@ struct Stream {
     admission: Admission,
     /// The server that has accepted the link, if it has named itself.
     member: Option<NodeId>,
+    /// See [`Greeting::takes_reports`].
+    takes_reports: bool,
     /// Number of answers to skip, because their requests have been sent again.
     ignored: usize,
     /// The link won't switch to a better route before this time.
@@ -263,6 +265,14 @@ impl Link {
         encode_request(&[PROXY, "STATE"], &mut self.to_server);
     }
 
+    /// Sends a report of the client's queued writes, if the server takes it. Returns the
+    /// connection's id if so.
+    pub(super) fn report_queue(&mut self, report: &QueueReport) -> Option<u64> {
+        let id = self.state.stream().filter(|stream| stream.takes_reports && stream.is_restored)?.id;
+        report.encode(&mut self.to_server);
+        Some(id)
+    }
+
     /// Takes the next frame that has arrived.
     #[inline]
     pub(crate) fn receive(&mut self, env: &mut Env) -> Option<Received> {
@@ -350,6 +360,7 @@ impl Link {
                     let greeting = Greeting::parse(&frame);
                     stream.is_anonymous = greeting.is_anonymous;
                     stream.member = greeting.member;
+                    stream.takes_reports = greeting.takes_reports;
                     env.router.logins.are_required = stream.is_anonymous;
                     let is_admitted = stream.is_anonymous || stream.admission == Admission::Always;
                     self.report(Ok(()), env);
@@ -518,6 +529,7 @@ impl Stream {
             is_anonymous: false,
             admission,
             member: None,
+            takes_reports: false,
             ignored: 0,
             stays_until: now,
             replies: route.links.clone(),

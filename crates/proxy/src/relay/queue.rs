@@ -84,6 +84,11 @@ impl Queue {
         self.sent < self.requests.len()
     }
 
+    /// Whether a request in flight [delays writes](PendingRequest::delays_writes).
+    pub(super) fn has_reads_in_flight(&self) -> bool {
+        self.reads > 0
+    }
+
     pub(super) fn has_subscription_change(&self) -> bool {
         self.requests.iter().any(|request| request.scope == Scope::Copy)
     }
@@ -133,9 +138,11 @@ impl Queue {
 
     /// Returns the next request, unless it must wait for replies. `has_writes_in_flight` says
     /// whether the session has unanswered numbers, and `may_number` whether a read may get one.
+    /// If `may_lead`, a read gets one even if no write precedes it.
     pub(super) fn next(
         &self,
         has_writes_in_flight: bool,
+        may_lead: bool,
         may_number: impl FnOnce(&PendingRequest) -> bool,
     ) -> Option<(&PendingRequest, Dispatch)> {
         let request = self.requests.get(self.sent)?;
@@ -159,7 +166,7 @@ impl Queue {
         let is_new_write = |later: &PendingRequest| later.kind.writes() && later.seq.is_none();
         let is_between_writes = may_be_logged
             && self.reads == 0
-            && has_writes_in_flight
+            && (has_writes_in_flight || may_lead)
             && may_number(request)
             && self.requests.range(self.sent..).take(LOOKAHEAD).any(is_new_write);
         if !(request.kind.writes() || request.seq.is_some() || is_between_writes) {

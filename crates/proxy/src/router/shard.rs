@@ -336,7 +336,8 @@ impl Shard {
             let request = match call {
                 Call::Open => control(&["OPEN", shared.secret]),
                 Call::Requeue(session, seq) => {
-                    let inherited = shared.journal.inherited_secret(session).map(|secret| format!("{secret:x}"));
+                    let inherited =
+                        shared.journal.inherited_secret(session).map(|secret| format!("{secret:x}"));
                     let secret = inherited.as_deref().unwrap_or(shared.secret);
                     control(&["REQUEUE", secret, &session.to_string(), &seq.to_string()])
                 }

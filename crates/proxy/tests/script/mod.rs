@@ -470,7 +470,8 @@ impl Script {
             {
                 let text = String::from_utf8(words.join(&b' ')).expect("requests are text");
                 let id = (1 << 52) + client;
-                let begin = format!("PROXY BEGIN 5 ours {} {id} {}", slots_of(server, true).shard(), self.secret);
+                let begin =
+                    format!("PROXY BEGIN 5 ours {} {id} {}", slots_of(server, true).shard(), self.secret);
                 match known_links.insert(link.id) {
                     false => lines.push(format!("{server} < {}", text.replace("PROXY ", ""))),
                     true if text == begin => lines.push(format!("{client} -> {server}")),

@@ -159,6 +159,8 @@ struct Connection<'a> {
     time_slice: TimeSlice,
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
     oldest: Option<(u32, Instant)>,
+    /// Whether the machine wants to preview further requests, although it can't accept them.
+    awaits_preview: bool,
     interrupt: Arc<Interrupt>,
     /// See [`Service::abandoned`].
     abandoned: Option<Arc<()>>,
@@ -231,6 +233,7 @@ impl<'a> Connection<'a> {
             in_transit: Vec::new(),
             time_slice: TimeSlice::default(),
             oldest: None,
+            awaits_preview: false,
             interrupt,
             abandoned: None,
             lost: None,
@@ -382,7 +385,7 @@ impl<'a> Connection<'a> {
     fn may_read_ahead(&self, next: Next) -> bool {
         match &self.machine {
             _ if self.input.has_ended => false,
-            _ if next == Next::Messages => self.memory.has_headroom(),
+            _ if next == Next::Messages || self.awaits_preview => self.memory.has_headroom(),
             machine if machine.is_blocked() => self.input.buffer.len() < BLOCKED_INPUT_BYTES_MAX,
             machine => machine.is_stalled() && !machine.is_closing() && self.memory.has_headroom(),
         }

@@ -280,7 +280,7 @@ impl Service {
         slow::own(self.settings.node.0, &self.core, &self.diagnostics.history, &self.slow_log, totals)
     }
 
-    /// Answers the questions of other members, until the server stops.
+    /// Answers the questions of other members and keeps them informed, until the server stops.
     pub(super) async fn answer_members(&self) {
         let answer = |words: &[_]| {
             let figures = self.diagnostics.answer(words, || self.own_slow_requests());
@@ -288,7 +288,7 @@ impl Service {
                 .or_else(|| self.cluster_clients.answer(words))
                 .or_else(|| command::answer_member(words, self))
         };
-        self.members.serve(answer).await;
+        tokio::join!(self.members.serve(answer), self.members.report_queued_writes());
     }
 
     /// Logs the reason why the server closed a client's connection.

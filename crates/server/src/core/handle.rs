@@ -14,12 +14,12 @@ use std::{
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
     task::{Context, Poll},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use crossbeam_channel::TrySendError;
 use parking_lot::{Mutex, RwLock};
-use pontoon_connection::notify::{BlockedClients, Notifier, Subscribers, Trackers};
+use pontoon_connection::notify::{BlockedClients, Notifier, QueuedWrites, Subscribers, Trackers};
 use pontoon_kv::{ClusterTime, Command, Database, Limits, Members, Principal, ReadContext, acl::Users};
 use pontoon_replica::{Answer, Health, Input, Message, NotExecuted, Overload, Request, Ticket};
 use pontoon_resp::cluster::Pins;
@@ -45,6 +45,9 @@ use crate::{
         ledger::{Executor, LoadTotals},
     },
 };
+
+/// The start of a message about clients that has news of [`QueuedWrites`] rather than a query.
+pub(super) const QUEUED_WRITES: &[u8] = b"+queued\r\n";
 
 /// Server conditions under which clients should switch to another server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -238,6 +241,10 @@ impl CoreHandle {
         &self.shared.notifier.subscribers
     }
 
+    pub(crate) fn queued_writes(&self) -> &Arc<QueuedWrites> {
+        &self.shared.notifier.queued_writes
+    }
+
     pub(crate) fn trackers(&self) -> &Arc<Trackers> {
         &self.shared.notifier.trackers
     }
@@ -266,7 +273,10 @@ impl CoreHandle {
     }
 
     pub(crate) fn deliver_about_clients(&self, message: Message) {
-        let _ = self.shared.about_clients.try_send(message);
+        match message.context.strip_prefix(QUEUED_WRITES) {
+            Some(news) => self.queued_writes().on_news(message.from, news, Instant::now()),
+            None => _ = self.shared.about_clients.try_send(message),
+        }
     }
 
     /// Takes the receiver of other members' questions and answers about clients. Only one task can

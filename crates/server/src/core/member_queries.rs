@@ -1,10 +1,11 @@
 //! Scatter-gather queries to the other members, such as for `CLIENT LIST` and diagnostics.
 //!
 //! Queries use the peer connections. A member is omitted from the result if it's disconnected or
-//! doesn't respond in time.
+//! doesn't respond in time. The same messages carry the news of this server's queued writes.
 
 use std::{
     collections::HashMap,
+    future::poll_fn,
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, Instant},
 };
@@ -19,7 +20,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::CoreHandle;
+use super::{CoreHandle, handle::QUEUED_WRITES};
 
 /// The usual timeout for the answers of all other members.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -61,7 +62,7 @@ impl MemberQueries {
 
     /// The connected members except for standbys, which would keep clients waiting.
     fn others(&self) -> Vec<NodeId> {
-        let mut others = self.core.status().connected;
+        let mut others = self.core.update_status(|status| status.connected.clone());
         let members = self.core.members();
         others.retain(|node| !members.is_standby(*node));
         others
@@ -140,11 +141,26 @@ impl MemberQueries {
         }
     }
 
+    /// Tells the other members about this server's queued writes, as long as the server runs.
+    pub(crate) async fn report_queued_writes(&self) {
+        loop {
+            let news = poll_fn(|context| self.core.queued_writes().poll_news(context)).await;
+            self.send_bytes(&self.others(), [QUEUED_WRITES, &news].concat().into());
+            tokio::task::coop::consume_budget().await;
+        }
+    }
+
     /// Sends a message to members. The message may get lost.
     fn send(&self, members: &[NodeId], parts: Vec<Reply>) {
         let mut text = BytesMut::new();
         encode(&Reply::Array(parts), Protocol::Resp3, &mut text);
-        let text = text.freeze();
+        self.send_bytes(members, text.freeze());
+    }
+
+    fn send_bytes(&self, members: &[NodeId], text: Bytes) {
+        if members.is_empty() {
+            return;
+        }
         let message = |to: &NodeId| {
             let context = text.clone();
             Message { context, ..Message::new(MessageKind::ClientQuery, self.node, *to) }

@@ -139,7 +139,8 @@ impl Server {
         members.cluster.id = CLUSTER_ID.parse().ok();
         self.core.publish_members(Arc::new(members));
         let mut link = self.connect().await;
-        link.ask(&["PROXY", "BEGIN", "5", CLUSTER_ID, "0", "4503599627370496", "secret"], "+OK 1\r\n").await;
+        link.ask(&["PROXY", "BEGIN", "5", CLUSTER_ID, "0", "4503599627370496", "secret"], "+OK 1 QUEUED\r\n")
+            .await;
         link
     }
 

@@ -22,7 +22,7 @@ use bytes::{Bytes, BytesMut};
 use pontoon_connection::{
     Action, ConnectionMachine, Progress, RequestTimer, Task,
     blocking::wait_for_data,
-    notify::{BlockedClients, Mailbox, REPLAY_DELAY_MIN, Subscription, Topic},
+    notify::{BlockedClients, Mailbox, QueuedWrites, REPLAY_DELAY_MIN, Subscription, Topic},
     protocol::{Control, Envelope, Status},
     proxy::{Proxied, check_cluster, check_shard, ping, read_locally, read_nothing, read_unordered, requeue},
     pubsub,
@@ -115,6 +115,7 @@ pub(super) struct State {
     /// The id and mailbox of each of the server's other clients, as of the latest `REDIRECT`.
     targets: Vec<(u64, Arc<Mailbox>)>,
     blocked: Arc<BlockedClients>,
+    queued_writes: Arc<QueuedWrites>,
     proxy: Option<Proxied>,
     /// `None` on a link that still has to log in.
     user: Option<Principal>,
@@ -204,7 +205,9 @@ impl State {
             Control::Requeue(grant, session, seq) => {
                 return requeue(Credentials { grant: Some(grant), ..Credentials::DEFAULT }, session, seq);
             }
-            Control::Credentials(_) | Control::NoJournal | Control::Journal => unreachable!("a simulated proxy has no files"),
+            Control::Credentials(_) | Control::NoJournal | Control::Journal => {
+                unreachable!("a simulated proxy has no files")
+            }
             Control::Id(_) => unreachable!("only the driver reports the id"),
             Control::Streams => unreachable!("a simulated transport needs no handshake"),
             Control::OtherVersion(_) => unreachable!("there's one version"),
@@ -313,6 +316,9 @@ impl Connection {
         let Connection { machine, host, .. } = self;
         while machine.advance(host, now) {
             if let Some(words) = self.input.pop_front_if(|words| machine.admits(words)) {
+                if !machine.on_next_request(&words, host, now) {
+                    continue;
+                }
                 let command = if words[0].ends_with(b"SUBSCRIBE") { &SUBSCRIBE } else { &PING };
                 let action = host.state.interpret(words, limits);
                 machine.on_request(action, RequestTimer::new(command, Vec::new()), host);
@@ -320,6 +326,9 @@ impl Connection {
                 break;
             }
         }
+        while let Some(words) = machine.next_preview().and_then(|at| self.input.get(at))
+            && machine.preview(words, host, now)
+        {}
     }
 }
 
@@ -341,6 +350,7 @@ impl World {
             subscription: Subscription::new(notifier.subscribers.clone()),
             node: self.node_id(server),
             blocked: notifier.blocked.clone(),
+            queued_writes: notifier.queued_writes.clone(),
             proxy: None,
             user: Some(Principal::default()),
             links_need_login: self.needs_login(),
@@ -457,6 +467,7 @@ impl World {
             }
             self.on_request(server, CONNECTED, u64::from(id) << 32 | u64::from(number), request, true);
         }
+        connection.machine.on_submitted();
         match connection.peer {
             Peer::Application(application) => self.on_replies(application, &mut connection.host.output),
             Peer::Proxy if connection.host.output.is_empty() => {}

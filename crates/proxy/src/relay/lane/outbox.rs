@@ -121,6 +121,17 @@ impl Outbox {
         self.barrier.is_some() && self.queue.sent() == 0
     }
 
+    /// Whether the next write would wait for reads, for a shared write or for a session.
+    pub(super) fn queues_writes(&self) -> bool {
+        self.queue.has_reads_in_flight() || self.has_shared_write() || self.awaits_session()
+    }
+
+    /// For a while, numbers the reads before a write even if no write precedes them, so that the
+    /// write isn't queued.
+    pub(super) fn number_leading_reads(&mut self, now: Duration) {
+        self.read_numbering.allow_leading(now);
+    }
+
     /// Sends the requests that needn't wait, and returns the session to the pool if it's idle.
     /// `began_at` tells when a request's first attempt counts as having begun.
     #[inline]
@@ -157,13 +168,14 @@ impl Outbox {
     ) -> bool {
         let context = client.context();
         let may_number = |read: &PendingRequest| self.read_numbering.allows(read, context, env.now);
+        let may_lead = self.read_numbering.allows_leading(env.now);
         // A refusal leaves the outcome of the requests behind it uncertain, so don't pipeline them.
         let may_pipeline = !env.router.shard(self.shard).is_blocked_by_long_write(env.now)
             && !self.session.has_shared_write();
         while link.takes_request(self.queue.sent())
             && (may_pipeline || self.queue.sent() == 0)
             && let Some((request, dispatch)) =
-                self.queue.next(self.session.has_writes_in_flight(), may_number)
+                self.queue.next(self.session.has_writes_in_flight(), may_lead, may_number)
             && self.barrier.is_none_or(|barrier| barrier != Barrier::Requests && dispatch == Dispatch::Plain)
         {
             let mut envelope = Envelope { has_range: request.has_range(), ..Envelope::default() };

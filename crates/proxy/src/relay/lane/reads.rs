@@ -15,6 +15,9 @@ use crate::{
 /// After a deferred read, the lane numbers no trial reads for this long.
 const TRIAL_BACKOFF: Duration = Duration::from_secs(10);
 
+/// Once queued writes have been costly, the lane numbers the reads before a write for this long.
+const LEADING_TIME: Duration = Duration::from_secs(10);
+
 /// Decides whether a read between writes may get a sequence number, so that the later writes
 /// needn't wait for it. The lane backs off after the shard has deferred such a read.
 #[derive(Debug, Default)]
@@ -23,6 +26,7 @@ pub(super) struct ReadNumbering {
     trial_reads_from: Duration,
     /// No quick read before this position gets a number, because one in its pipeline was deferred.
     quick_reads_from: u64,
+    leading_reads_until: Duration,
 }
 
 /// Chooses between local and linearizable reads, and tells the router when a linearizable read
@@ -47,6 +51,15 @@ impl ReadNumbering {
             Kind::QuickRead => self.quick_reads_from <= read.position && !context.has_redirect(),
             _ => self.trial_reads_from <= now && !context.is_bound_to_server() && !context.has_cache(),
         }
+    }
+
+    /// Whether a read should get a number even if it's only before a write, not between two.
+    pub(super) fn allows_leading(&self, now: Duration) -> bool {
+        now < self.leading_reads_until
+    }
+
+    pub(super) fn allow_leading(&mut self, now: Duration) {
+        self.leading_reads_until = now + LEADING_TIME;
     }
 
     /// Records that the shard has deferred `read`, whose pipeline ends before `pipeline_end`.

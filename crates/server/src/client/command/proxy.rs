@@ -31,7 +31,8 @@ pub(super) fn execute(control: Control, state: &mut ConnectionState) -> Result<A
             state.proxy.get_or_insert_with(|| Box::new(Proxied::new(grant)));
             state.client.set_id(client);
             let member = Some(state.service.settings.node);
-            Action::Reply(Greeting { is_anonymous: !state.is_authenticated(), member }.into())
+            let is_anonymous = !state.is_authenticated();
+            Action::Reply(Greeting { is_anonymous, member, takes_reports: true }.into())
         }
         Control::Streams => {
             state.check_direct("connect to a server")?;

@@ -2,19 +2,21 @@
 //! core, the output buffer and the statistics.
 
 use std::{
+    sync::Arc,
     task::Waker,
     time::{Duration, Instant},
 };
 
 use pontoon_connection::{
     Host, RequestTimer,
-    notify::Portion,
+    notify::{Portion, QueuedWrites},
     protocol::Status,
     pubsub,
     reply::Outcome,
     tracking::{Recipient, Tracking},
+    transaction::Scanner,
 };
-use pontoon_kv::ClusterMode;
+use pontoon_kv::{ClusterMode, Command};
 use pontoon_replica::Request;
 use pontoon_resp::{Protocol, Sink, cluster::Slot, encode};
 use tokio::sync::watch;
@@ -87,6 +89,19 @@ impl Host for ServerHost<'_> {
 
     fn admit_burst(&mut self) -> bool {
         self.service.admission.admit_burst()
+    }
+
+    fn queued_writes(&self) -> Option<&Arc<QueuedWrites>> {
+        Some(self.service.core.queued_writes())
+    }
+
+    fn scanner(&self) -> Scanner {
+        self.state.transaction.scanner(self.state.database)
+    }
+
+    fn may_execute(&self, command: &Command) -> bool {
+        let user = self.state.user.as_ref();
+        user.is_some_and(|user| user.check(command.spec(), command.database(), command.args()).is_ok())
     }
 
     fn output(&mut self) -> &mut impl Sink {

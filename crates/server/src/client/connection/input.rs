@@ -1,6 +1,7 @@
 //! Buffering and parsing of client input.
 
 use std::{
+    collections::VecDeque,
     io, mem,
     task::{Context, Poll},
 };
@@ -23,6 +24,9 @@ const READ_BYTES_MAX: usize = 256 << 10;
 /// Maximum protocol overhead of an argument, or of a command's name in a `BATCH`.
 const FRAMING_BYTES_MAX: u64 = 64;
 
+/// Memory of a typical parsed request, in addition to its bytes.
+const HELD_OVERHEAD_BYTES: usize = 256;
+
 /// The next complete request and its length on the wire, if it has arrived.
 pub(crate) type NextRequest = Result<Option<(Parsed, usize)>, ProtocolError>;
 
@@ -35,8 +39,10 @@ pub(crate) struct Input {
     /// Whether the requests come from a proxy, which adds words to them.
     pub(crate) has_envelopes: bool,
     parser: RequestParser,
-    /// The result of [`Input::next_request`] that was put back.
-    held: Option<Box<NextRequest>>,
+    /// The results of [`Input::next_request`] that were put back, or parsed ahead of their turn.
+    held: VecDeque<NextRequest>,
+    /// The length of the requests in `held`.
+    held_bytes: usize,
     pub(crate) buffer: BytesMut,
     read_bytes: usize,
     /// Whether the client has closed its side of the connection.
@@ -50,7 +56,8 @@ impl Input {
             is_authenticated: authenticated,
             has_envelopes: false,
             parser: RequestParser::new(request_limits(&limits, authenticated)),
-            held: None,
+            held: VecDeque::new(),
+            held_bytes: 0,
             buffer: BytesMut::new(),
             read_bytes: READ_BYTES_MIN,
             has_ended: false,
@@ -68,20 +75,43 @@ impl Input {
 
     /// Whether no part of another request has arrived.
     pub(crate) fn is_empty(&self) -> bool {
-        self.buffer.is_empty() && self.held.is_none()
+        self.buffer.is_empty() && self.held.is_empty()
     }
 
     /// Makes [`Input::next_request`] return the same result again.
     pub(crate) fn put_back(&mut self, next: NextRequest) {
         if !matches!(next, Ok(None)) {
-            self.held = Some(Box::new(next));
+            self.held_bytes += length(&next);
+            self.held.push_front(next);
         }
     }
 
+    #[inline]
     pub(crate) fn next_request(&mut self) -> NextRequest {
-        if let Some(held) = self.held.take() {
-            return *held;
+        let Some(held) = self.held.pop_front() else { return self.parse() };
+        self.held_bytes -= length(&held);
+        held
+    }
+
+    /// Returns the request that comes after `skipped` others, all of which must have been peeked
+    /// at. Returns `None` if it hasn't arrived.
+    pub(crate) fn peek(&mut self, skipped: usize) -> Option<&NextRequest> {
+        if skipped == self.held.len() {
+            let next = self.parse();
+            if !matches!(next, Ok(None)) {
+                self.held_bytes += length(&next);
+                self.held.push_back(next);
+            }
         }
+        self.held.get(skipped)
+    }
+
+    /// The length of the requests that have arrived, and haven't been taken.
+    pub(crate) fn waiting_bytes(&self) -> usize {
+        self.held_bytes + self.buffer.len()
+    }
+
+    fn parse(&mut self) -> NextRequest {
         let bytes_before = self.buffer.len();
         let Some(parsed) = self.parser.parse(&mut self.buffer)? else { return Ok(None) };
         let request_bytes = bytes_before - self.buffer.len();
@@ -171,9 +201,13 @@ impl Input {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        let held = if let Some(Ok(Some((_, bytes)))) = self.held.as_deref() { *bytes } else { 0 };
+        let held = self.held_bytes + self.held.len() * HELD_OVERHEAD_BYTES;
         self.buffer.capacity() + self.parser.bytes() + held
     }
+}
+
+fn length(next: &NextRequest) -> usize {
+    if let Ok(Some((_, bytes))) = next { *bytes } else { 0 }
 }
 
 fn request_limits(limits: &Limits, authenticated: bool) -> RequestLimits {

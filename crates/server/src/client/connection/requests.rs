@@ -31,6 +31,9 @@ use crate::{
 /// Otherwise even a short argument would keep an input buffer of up to 512 KiB in memory.
 const COPY_AFTER: Duration = Duration::from_millis(100);
 
+/// A connection whose requests are waiting for reads keeps reading until it has this many bytes.
+const PREVIEW_BYTES_MAX: usize = 256 << 10;
+
 impl Connection<'_> {
     /// Submits or answers the requests that have arrived, until the pipeline is full or the time
     /// slice ends. Also encodes the replies and messages that are ready.
@@ -84,9 +87,12 @@ impl Connection<'_> {
                     {
                         self.input.shrink();
                     }
-                    commands += 1;
-                    self.host.state.on_request(bytes + self.input.buffer.len());
-                    self.on_request(parsed, now);
+                    let words = if let Parsed::Request(words) = &parsed { &words[..] } else { &[] };
+                    if self.machine.on_next_request(words, &self.host, now.into_std()) {
+                        commands += 1;
+                        self.host.state.on_request(bytes + self.input.waiting_bytes());
+                        self.on_request(parsed, now);
+                    }
                     self.skip_wait_if_lost();
                     self.end_complete_upload();
                     is_over = self.time_slice.is_over_after(bytes);
@@ -107,11 +113,37 @@ impl Connection<'_> {
             self.end_upload();
         }
         let is_submitted = self.submit();
+        if self.host.large_write.is_none() {
+            self.machine.on_submitted();
+        }
+        self.awaits_preview = next == Next::Progress && self.preview_requests(now);
         if commands > 0 || had_task && !self.machine.has_task() {
             self.host.core.reactor.counters.requests.add(commands);
             self.host.state.publish(now, self.bytes());
         }
         if is_submitted { next } else { Next::Turn }
+    }
+
+    /// Shows the machine the requests that are waiting behind reads, so that other clients can see
+    /// their writes. Returns whether it wants more than have arrived.
+    fn preview_requests(&mut self, now: Instant) -> bool {
+        let host = &self.host;
+        if !self.input.is_authenticated
+            || host.state.exit.is_some()
+            || host.large_write.is_some()
+            || host.delay.is_some()
+        {
+            return false;
+        }
+        while let Some(skipped) = self.machine.next_preview() {
+            match self.input.peek(skipped) {
+                Some(Ok(Some((Parsed::Request(words), _))))
+                    if self.machine.preview(words, host, now.into_std()) => {}
+                Some(_) => return false,
+                None => return self.input.waiting_bytes() < PREVIEW_BYTES_MAX,
+            }
+        }
+        false
     }
 
     /// Whether to act on the next input although subscription changes are still unconfirmed.

@@ -1,13 +1,14 @@
 //! The simulator's side of a connection's state machine.
 
-use std::{task::Waker, time::Duration};
+use std::{sync::Arc, task::Waker, time::Duration};
 
 use pontoon_connection::{
     Host,
-    notify::Portion,
+    notify::{Portion, QueuedWrites},
     protocol::Status,
     pubsub,
     tracking::{Recipient, Tracking},
+    transaction::Scanner,
 };
 use pontoon_replica::Request;
 use pontoon_resp::{Protocol, Sink, cluster::Slot};
@@ -27,6 +28,14 @@ impl Host for SimHost {
 
     fn has_batch(&self) -> bool {
         !self.batch.is_empty()
+    }
+
+    fn queued_writes(&self) -> Option<&Arc<QueuedWrites>> {
+        Some(&self.state.queued_writes)
+    }
+
+    fn scanner(&self) -> Scanner {
+        self.state.transaction.scanner(self.state.database)
     }
 
     fn output(&mut self) -> &mut impl Sink {

@@ -26,7 +26,7 @@ impl State {
         if self.links_need_login {
             self.user = None;
         }
-        Greeting { is_anonymous: self.links_need_login, member: Some(self.node) }.into()
+        Greeting { is_anonymous: self.links_need_login, member: Some(self.node), takes_reports: true }.into()
     }
 
     /// Executes `AUTH user password`.
