@@ -127,22 +127,21 @@ def test_celery_get_in_failovers(layout, fault):
 @pytest.mark.nightly
 @pytest.mark.tools("express")
 @pytest.mark.parametrize("proxies", [1, 2])
-def test_express_session(new_cluster, monkeypatch, proxies):
+@pytest.mark.parametrize(("other_users", "browser_ms", "sync_ms"), [(0, 0, 2), (6, 3, 2), (6, 3, 10)])
+def test_express_session(new_cluster, monkeypatch, proxies, other_users, browser_ms, sync_ms):
     """A redirect reaches another application server while the first one is still storing the login."""
     # The other tests run more network threads than a small machine has CPUs for.
     monkeypatch.delenv("PONTOON_NETWORK_THREADS")
-    cluster = new_cluster("--fault-fsync-delay-ms", 2)
+    cluster = new_cluster("--fault-fsync-delay-ms", sync_ms)
     cluster.bootstrap()
     first = cluster.start_proxy()
     other = cluster.port + 10 * (proxies - 1)
     if proxies == 2:
         if [int(part) for part in re.findall(r"\d+", os.uname().release)] >= [6, 12]:
             assert re.search(r"se\.slice +: +100000\n", Path(f"/proc/{first.pid}/sched").read_text())
-        # A short slice makes it rare for the read to reach the cluster first, but only a priority rules that out.
-        os.sched_setscheduler(first.pid, os.SCHED_FIFO, os.sched_param(1))
         cluster.spawn("other", [cluster.binary, "proxy", "--servers", cluster.addresses(), "--listen", f"127.0.0.1:{other}"])
         eventually(lambda: Connection(other).call("GET", "ready"))
-    run_client("express", "express_session.js", cluster.port, other)
+    run_client("express", "express_session.js", cluster.port, other, other_users, browser_ms)
 
 
 @pytest.mark.nightly

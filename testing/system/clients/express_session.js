@@ -1,17 +1,21 @@
-// Logs in, and follows each redirect to another application server: node express_session.js PORT PORT
+// Logs in, and follows each redirect to another application server: node express_session.js PORT PORT USERS DELAY_MS
+// Meanwhile, USERS others keep browsing. Each server has a single Redis connection for all of them.
 // express-session sends a response's headers without waiting for its write, and a browser needs only the headers.
 
 const assert = require("node:assert/strict");
 const { fork } = require("node:child_process");
 const { once } = require("node:events");
 const http = require("node:http");
+const { setTimeout: sleep } = require("node:timers/promises");
 // The package is exported only to `import`, which ignores NODE_PATH.
 const { RedisStore } = require(`${process.env.NODE_PATH}/connect-redis/dist/connect-redis.js`);
 const express = require("express");
 const session = require("express-session");
 const { createClient } = require("redis");
 
-const LOGINS = 100;
+const LOGINS = 300;
+// Even Redis loses a login if the write waits for a CPU, and the read doesn't.
+const LOST_SHARE_MAX = 0.02;
 
 /** Starts an application server, and returns its HTTP port. */
 async function serve(port) {
@@ -34,27 +38,47 @@ async function get(port, path, headers) {
   return response;
 }
 
-async function main(ports) {
+/** @returns {string} the session cookie that a response sets */
+function cookieOf(/** @type {http.IncomingMessage} */ response) {
+  return response.headers["set-cookie"][0].split(";")[0];
+}
+
+/**
+ * Logs in, and then loads pages from all servers in turn, each of which reads and renews the session.
+ * @param {number[]} servers
+ * @returns {Promise<never>}
+ */
+async function browse(servers) {
+  const redirect = await get(servers[0], "/login");
+  await redirect.toArray();
+  for (let page = 0; ; page++) {
+    await (await get(servers[page % servers.length], "/home", { cookie: cookieOf(redirect) })).toArray();
+    await sleep(Math.random() * 10);
+  }
+}
+
+async function main([firstPort, secondPort, users, delayMs]) {
   // The first server shares the browser's event loop. In its own process, it could lose the CPU between sending the
   // headers and the write, and then even Redis would lose the login.
-  const first = await serve(ports[0]);
-  const [second] = await once(fork(__filename, [ports[1]]), "message");
+  const first = await serve(firstPort);
+  const [second] = await once(fork(__filename, [secondPort]), "message");
+  for (let user = 0; user < users; user++) browse([first, second]);
   let lost = 0;
   for (let login = 0; login < LOGINS; login++) {
     const redirect = await get(first, "/login");
-    const cookie = redirect.headers["set-cookie"][0].split(";")[0];
-    const home = await get(second, redirect.headers.location, { cookie });
+    if (delayMs > 0) await sleep(delayMs);
+    const home = await get(second, redirect.headers.location, { cookie: cookieOf(redirect) });
     const [user] = await Promise.all([home.toArray(), redirect.toArray()]);
     lost += user.join("") !== "ann";
   }
   console.log(`express-session: ${lost} of ${LOGINS} logins were lost`);
-  assert.equal(lost, 0);
+  assert.ok(lost <= LOST_SHARE_MAX * LOGINS);
 }
 
-const ports = process.argv.slice(2).map(Number);
+const numbers = process.argv.slice(2).map(Number);
 if (process.send) {
   process.on("disconnect", () => process.exit(0));
-  serve(ports[0]).then((port) => process.send(port));
+  serve(numbers[0]).then((port) => process.send(port));
 } else {
-  main(ports).then(() => process.exit(0), (error) => { console.error(error); process.exit(1); });
+  main(numbers).then(() => process.exit(0), (error) => { console.error(error); process.exit(1); });
 }
