@@ -125,3 +125,45 @@ fn cjson_preserves_empty_arrays_from_level_2_on() {
         assert_eq!(Group::at_level(FeatureLevel(level)).execute(words(&["EVAL", script, "0"])), value(reply));
     }
 }
+
+/// Each case is a script that returns one number, and its results at levels 4 and 5.
+#[test]
+fn the_mistakes_of_redis_8_8_are_corrected_only_at_level_5() {
+    let setup = "ZADD a 7 m; ZADD b inf m -5 n; XADD s 1 f v; XADD s 2 f v; XADD s 3 f v; XGROUP CREATE s g 0; \
+        XGROUP CREATE s idle 0; XREADGROUP GROUP g c STREAMS s >; XTRIM s MAXLEN 1";
+    for (script, results) in [
+        ("return 0 + redis.call('ZINTER', 2, 'a', 'b', 'WEIGHTS', 1, 0, 'WITHSCORES')[2]", [0, 7]),
+        (
+            "redis.call('ZINTERSTORE', 'c', 2, 'a', 'b', 'WEIGHTS', 1, 0, 'AGGREGATE', 'MIN')
+             return 0 + redis.call('ZSCORE', 'c', 'm')",
+            [7, 0],
+        ),
+        ("return redis.call('XDELEX', 's', 'ACKED', 'IDS', 1, 9)[1]", [2, -1]),
+        ("return redis.call('XDELEX', 's', 'ACKED', 'IDS', 1, 3)[1]", [2, 2]),
+        ("return redis.call('XACKDEL', 's', 'g', 'ACKED', 'IDS', 1, 1)[1]", [2, 1]),
+        (
+            "redis.call('XSETID', 's', 3, 'ENTRIESADDED', 1)
+             return redis.call('XINFO', 'GROUPS', 's')[1][12]",
+            [-2, 0],
+        ),
+        ("return #(redis.call('GEOPOS', 'b', 'n')[1] or {})", [2, 0]),
+        ("return #(redis.call('GEOHASH', 'b', 'm')[1] or '')", [11, 0]),
+        ("return redis.call('GEODIST', 'b', 'm', 'n') and 1 or 0", [1, 0]),
+        ("return redis.pcall('GEORADIUSBYMEMBER', 'b', 'n', 1, 'm').err and 0 or 1", [1, 0]),
+        (
+            "redis.call('XREADGROUP', 'GROUP', 'g', 'd', 'CLAIM', 9999, 'STREAMS', 's', '>')
+             return redis.call('XPENDING', 's', 'g')[1]",
+            [3, 1],
+        ),
+    ] {
+        for (level, result) in (4..).zip(results) {
+            let mut group = Group::at_level(FeatureLevel(level));
+            setup.split("; ").for_each(|line| drop(group.serve(line)));
+            assert_eq!(
+                group.execute(words(&["EVAL", script, "0"])),
+                Reply::Integer(result),
+                "{level}: {script}"
+            );
+        }
+    }
+}

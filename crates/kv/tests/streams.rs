@@ -196,6 +196,8 @@ fn a_waiting_consumer_learns_when_an_entry_is_due() {
     group.serve("XNACK s g FAIL IDS 1 1");
     assert_eq!(count(&group), Reply::Integer(1));
     group.serve("XDEL s 1");
+    assert!(delay_ms(&count(&group)).is_some(), "an attempt must drop the deleted entry");
+    assert!(delivered(group.execute(source.attempt.clone())).is_empty());
     assert_eq!(count(&group), Reply::Integer(0));
 }
 
@@ -208,7 +210,57 @@ fn a_claim_skips_any_number_of_deleted_entries() {
     group.serve("XTRIM s MAXLEN 1");
     let claims = [(); 4].map(|()| delivered(group.serve("XREADGROUP GROUP g d CLAIM 0 STREAMS s >")));
     assert_eq!(claims, [vec![], vec![], vec![], vec!["1000-0"]]);
-    assert_eq!(number(group.serve("XGROUP DELCONSUMER s g c")), 999);
+    assert_eq!(number(group.serve("XGROUP DELCONSUMER s g c")), 0);
+}
+
+#[test]
+fn a_claim_drops_the_deleted_entries_that_an_earlier_level_has_set_aside() {
+    let mut group =
+        Group::at_level(FeatureLevel(FeatureLevel::first_with(|rules| rules.claim_drops_deleted).0 - 1));
+    fill(&mut group, 100);
+    group.serve("XREADGROUP GROUP g c STREAMS s >");
+    group.serve("XTRIM s MAXLEN 1");
+    let claim = |group: &mut Group| {
+        assert_eq!(delivered(group.serve("XREADGROUP GROUP g d CLAIM 0 STREAMS s >")), ["100-0"]);
+        elements(group.serve("XPENDING s g - + 999")).len()
+    };
+    assert_eq!(claim(&mut group), 100);
+    group.upgrade();
+    assert_eq!(claim(&mut group), 1);
+}
+
+#[test]
+fn the_streams_of_a_claim_share_its_budget_for_deleted_entries() {
+    let mut group = with_few_steps();
+    let keys = Vec::from_iter((0..16).map(|number| format!("s{number}")));
+    for key in &keys {
+        fill(&mut group, 400);
+        group.serve("XREADGROUP GROUP g c STREAMS s >");
+        group.serve("XTRIM s MAXLEN 0");
+        group.serve(&format!("RENAME s {key}"));
+    }
+    let claim = format!("XREADGROUP GROUP g d CLAIM 0 STREAMS {}{}", keys.join(" "), " >".repeat(keys.len()));
+    (0..7).for_each(|_| assert_eq!(group.serve(&claim), Reply::NullArray));
+    assert!(keys.iter().all(|key| elements(group.serve(&format!("XPENDING {key} g - + 9"))).is_empty()));
+}
+
+#[test]
+fn no_counters_make_the_lag_negative() {
+    let read = "XREADGROUP GROUP g c COUNT 1 STREAMS s >";
+    for position in 0..=4 {
+        for change in ["XSETID s 4 ENTRIESADDED 3", "XGROUP SETID s g 2 ENTRIESREAD 4"] {
+            let mut group = Group::new();
+            fill(&mut group, 4);
+            (0..position).for_each(|_| drop(group.serve(read)));
+            group.serve("XTRIM s MAXLEN 3");
+            for line in [change, read, read, read, "XADD s 5 f v"] {
+                group.serve(line);
+                let lag = field(&elements(group.serve("XINFO GROUPS s"))[0], "lag");
+                assert!(matches!(lag, Reply::Nil | Reply::Integer(0..)), "{position}, {change}: {lag:?}");
+            }
+            assert_eq!(field(&elements(group.serve("XINFO GROUPS s"))[0], "lag"), Reply::Integer(1));
+        }
+    }
 }
 
 #[test]

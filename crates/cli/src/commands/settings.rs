@@ -38,9 +38,7 @@ pub fn config(args: ConfigArgs) -> Result<(), Failure> {
         args.value.map(|value| parse_setting(settings[0], &value)).transpose().map_err(Failure::new)?;
     in_all_shards(&args.call, value.map(|_| ShardId::OWNER), |cluster| {
         if let (&[setting], Some(value)) = (&settings[..], value) {
-            let is_flags = setting.unit() == pontoon_kv::Unit::Events;
-            let value = if is_flags { setting.format(value) } else { setting.to_config(value) };
-            cluster.call(&["CONFIG", "SET", setting.name(), &value])?;
+            cluster.call(&["CONFIG", "SET", setting.name(), &setting.to_config(value)])?;
         }
         let values = fields(cluster.call(&["CONFIG", "GET", args.name.as_deref().unwrap_or("*")])?);
         let mut text = String::new();

@@ -31,7 +31,7 @@ struct Accepted {
     example: &'static [&'static str],
 }
 
-const ACCEPTED: [Accepted; 5] = [
+const ACCEPTED: [Accepted; 10] = [
     // Members are ordered by the bytes of their scores, so equal scores need equal bytes.
     Accepted {
         documented_as: "A score of -0 is stored as 0.",
@@ -79,6 +79,44 @@ const ACCEPTED: [Accepted; 5] = [
         explains: |difference| String::from_utf8_lossy(difference.pontoon).contains("too long for LCS"),
         example: &["SETRANGE|a|4200|x", "LCS|a|a|LEN"],
     },
+    // The rest are mistakes that later versions of Redis or Valkey have corrected.
+    Accepted {
+        documented_as: "Zero times infinity counts as 0 in every set",
+        explains: intersects_like_a_union,
+        example: &["ZADD|a|7|m", "ZADD|b|inf|m", "ZINTER|2|a|b|WEIGHTS|1|0|WITHSCORES"],
+    },
+    Accepted {
+        documented_as: "With `ACKED`, the reply for an entry that doesn't exist is never 2",
+        explains: reports_a_missing_entry,
+        example: &["XGROUP|CREATE|s|g|0|MKSTREAM", "XDELEX|s|ACKED|IDS|1|5"],
+    },
+    Accepted {
+        documented_as: "A group never counts more entries as read than were added",
+        explains: bounds_entries_read,
+        example: &[
+            "EVAL|for i = 1, 3 do redis.call('XADD', 's', 'MAXLEN', 1, i, 'field', 'value') end|0",
+            "XGROUP|CREATE|s|g|3|ENTRIESREAD|3",
+            "XSETID|s|3|ENTRIESADDED|1",
+            "XINFO|GROUPS|s",
+        ],
+    },
+    Accepted {
+        documented_as: "A member whose score is negative or exceeds 64 bits has no position",
+        explains: has_no_position,
+        example: &["ZADD|g|-5|m", "GEOHASH|g|m"],
+    },
+    Accepted {
+        documented_as: "It also removes deleted entries from the pending ones",
+        explains: drops_deleted_entries,
+        example: &[
+            "XGROUP|CREATE|s|g|0|MKSTREAM",
+            "XADD|s|1|field|value",
+            "XREADGROUP|GROUP|g|c|STREAMS|s|>",
+            "XDEL|s|1",
+            "XREADGROUP|GROUP|g|c|CLAIM|0|STREAMS|s|>",
+            "XACK|s|g|1",
+        ],
+    },
 ];
 
 impl Difference<'_> {
@@ -112,6 +150,15 @@ impl Difference<'_> {
         self.servers.replies(&[before, &[request]].concat()).map(|replies| {
             let mut last = BytesMut::from(&replies[before.len()][..]);
             ReplyParser::default().parse(&mut last).unwrap().unwrap()
+        })
+    }
+
+    /// Whether one of the given commands shows a mistake of Redis that Pontoon doesn't make. `script`
+    /// gets the command in `ARGV` and the data from before it, and returns whether it's mistaken.
+    fn corrects(&self, is_wanted: fn(&Words) -> bool, script: &'static str) -> bool {
+        self.find(is_wanted).into_iter().any(|(before, call)| {
+            let request = [vec!["EVAL".into(), script.into(), "0".into()], call].concat();
+            self.probe(&before, request) == [Reply::Integer(1), Reply::Integer(0)]
         })
     }
 }
@@ -190,6 +237,85 @@ fn trims_beyond_a_block(difference: &Difference<'_>) -> bool {
     })
 }
 
+/// Whether only Redis gives a member another score in an intersection than in the union.
+fn intersects_like_a_union(difference: &Difference<'_>) -> bool {
+    let script = "
+        local first = ARGV[1]:upper() == 'ZINTER' and 2 or 3
+        table.insert(ARGV, 'WITHSCORES')
+        local all, scores = redis.call('ZUNION', unpack(ARGV, first)), {}
+        for at = 1, #all, 2 do scores[all[at]] = tonumber(all[at + 1]) end
+        local common = redis.call('ZINTER', unpack(ARGV, first))
+        for at = 1, #common, 2 do
+            if scores[common[at]] ~= tonumber(common[at + 1]) then return 1 end
+        end
+        return 0";
+    difference.corrects(|call| is_one_of(call, &["ZINTER", "ZINTERSTORE"]) && has(call, "WEIGHTS"), script)
+}
+
+/// Whether only Redis says that an entry must stay although it doesn't exist.
+fn reports_a_missing_entry(difference: &Difference<'_>) -> bool {
+    let script = "
+        local ids = #ARGV
+        while ARGV[ids]:upper() ~= 'IDS' do ids = ids - 1 end
+        for at, reply in ipairs(redis.call(unpack(ARGV))) do
+            local id = ARGV[ids + 1 + at]
+            if not id:find('-') then id = id .. '-0' end
+            if reply == 2 and #redis.call('XRANGE', ARGV[2], id, id) == 0 then return 1 end
+        end
+        return 0";
+    let removes = |call: &Words| is_one_of(call, &["XDELEX", "XACKDEL"]) && has(call, "ACKED");
+    difference.sources().iter().flat_map(calls).any(|call| removes(&call))
+        && difference.corrects(removes, script)
+}
+
+/// Whether only Redis lets a group count more entries as read than its stream has ever had.
+fn bounds_entries_read(difference: &Difference<'_>) -> bool {
+    let script = "
+        redis.call(unpack(ARGV))
+        for _, key in ipairs(redis.call('SCAN', 0, 'COUNT', 100000, 'TYPE', 'stream')[2]) do
+            local added = redis.call('XINFO', 'STREAM', key)[12]
+            for _, group in ipairs(redis.call('XINFO', 'GROUPS', key)) do
+                if group[10] and group[10] > added then return 1 end
+            end
+        end
+        return 0";
+    difference.sources().iter().any(|request| is_one_of(request, &["XINFO"]))
+        && difference.corrects(|call| is_one_of(call, &["XSETID", "XREADGROUP"]), script)
+}
+
+/// Whether only Redis has a position for one of a command's members, whose score is no geohash.
+fn has_no_position(difference: &Difference<'_>) -> bool {
+    let script = "
+        local key = ARGV[ARGV[1]:upper() == 'GEOSEARCHSTORE' and 3 or 2]
+        for at = 3, #ARGV do
+            local score = tonumber(redis.call('ZSCORE', key, ARGV[at]) or 0)
+            if (score < 0 or score >= 2^64) and redis.call('GEOHASH', key, ARGV[at])[1] then return 1 end
+        end
+        return 0";
+    difference.corrects(|call| call[0].starts_with(b"GEO") && !is_one_of(call, &["GEOADD"]), script)
+}
+
+/// Whether Pontoon's `CLAIM` leaves fewer deleted entries pending than Redis's, and as many others.
+fn drops_deleted_entries(difference: &Difference<'_>) -> bool {
+    let script = "
+        redis.call(unpack(ARGV))
+        local key, counts = ARGV[#ARGV - 1], {0, 0}
+        for _, entry in ipairs(redis.call('XPENDING', key, ARGV[3], '-', '+', 100000)) do
+            local at = 1 + #redis.call('XRANGE', key, entry[1], entry[1])
+            counts[at] = counts[at] + 1
+        end
+        return counts";
+    let found = difference.find(|call| is_one_of(call, &["XREADGROUP"]) && has(call, "CLAIM"));
+    found.into_iter().any(|(before, call)| {
+        let request = [vec!["EVAL".into(), script.into(), "0".into()], call].concat();
+        let [Reply::Array(redis), Reply::Array(pontoon)] = difference.probe(&before, request) else {
+            return false;
+        };
+        matches!((&redis[0], &pontoon[0]), (Reply::Integer(more), Reply::Integer(fewer)) if more > fewer)
+            && redis[1] == pontoon[1]
+    })
+}
+
 fn parse(requests: &[&'static str]) -> Vec<Words> {
     requests.iter().map(|request| request.split('|').map(Into::into).collect()).collect()
 }
@@ -223,12 +349,16 @@ fn other_differences_in_the_same_commands_count_as_new() {
     let Some(redis) = RedisServer::start() else { return };
     let pontoon = Cluster::start(1, &[]);
     let servers = Servers { ports: [redis.port(), pontoon.port(1)], protocol: Protocol::Resp2 };
-    let cases: [(&[&str], &str); 5] = [
+    let cases: [(&[&str], &str); 9] = [
         (&["ZADD|z|-0.5|a", "ZSCORE|z|a"], "$3\r\n0.5\r\n"),
         (&["SET|k|-0", "GET|k"], "$1\r\n0\r\n"),
         (&["GEOADD|g|0|0|a|1|1|b", "GEOSEARCH|g|FROMMEMBER|a|BYRADIUS|999|km|COUNT|1"], "*1\r\n$1\r\nb\r\n"),
         (&["EVAL|redis.setresp(3) local r = 49 return cmsgpack.pack(r)|0"], "$1\r\n2\r\n"),
         (&["XADD|s|1|field|value", "XTRIM|s|ACKED|MAXLEN|1"], ":1\r\n"),
+        (&["ZADD|a|7|m", "ZINTERSTORE|b|1|a|WEIGHTS|0"], ":0\r\n"),
+        (&["XADD|s|1|field|value", "XGROUP|CREATE|s|g|0", "XDELEX|s|ACKED|IDS|1|1"], "*1\r\n:-1\r\n"),
+        (&["ZADD|g|5|m", "GEOHASH|g|m"], "*1\r\n$-1\r\n"),
+        (&["XADD|s|1|field|value", "XSETID|s|2|ENTRIESADDED|1", "XINFO|GROUPS|s"], "*-1\r\n"),
     ];
     for (requests, wrong) in cases {
         let requests = parse(requests);

@@ -12,7 +12,7 @@ use crate::{
     exec::spec::*,
     redis::{
         argv::{Options, Word},
-        geohash::{Position, Shape},
+        geohash::{Position, SCORES, Shape},
         numbers::parse_double,
     },
     store::layout::corrupt,
@@ -95,7 +95,9 @@ pub(crate) const SPECS: &[Spec] = &[
 ];
 
 fn position(call: &mut Call, set: &SortedSet, member: &[u8]) -> Result<Option<Position>, Failure> {
-    Ok(set.score(call, member)?.map(Position::of_score))
+    let score = set.score(call, member)?;
+    let has_position = |score: &f64| SCORES.contains(score) || !call.rules().checks_geohashes;
+    Ok(score.filter(has_position).map(Position::of_score))
 }
 
 fn parse_position(longitude: &[u8], latitude: &[u8]) -> Result<Position, CommandError> {

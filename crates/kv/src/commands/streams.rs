@@ -363,6 +363,15 @@ fn xsetid(call: &mut Call) -> Result<Reply, Failure> {
         let text = "ERR The entries_added specified in XSETID is smaller than the target stream length";
         return Err(CommandError::new(text).into());
     }
+    if let Some(added) = entries_added
+        && added < stream.history.entries_added
+        && call.rules().bounds_entries_read
+    {
+        for mut group in stream.groups(call)?.into_iter().filter(|group| group.entries_read > Some(added)) {
+            group.entries_read = Some(added);
+            stream.put_group(call, &group)?;
+        }
+    }
     let history = &mut stream.history;
     history.last_id = last_id;
     history.entries_added = entries_added.unwrap_or(history.entries_added);

@@ -32,11 +32,6 @@ impl EventFlags {
         has_all.then_some('A').into_iter().chain(LETTERS.chars().filter(|letter| rest.has(*letter))).collect()
     }
 
-    /// The text of `CONFIG GET`. Redis leaves out `n` next to `A`, although `A` doesn't include it.
-    pub(crate) fn to_config(self) -> String {
-        self.letters().replace("An", "A")
-    }
-
     /// Whether any notification can be sent.
     pub fn are_on(self) -> bool {
         (self.has('K') || self.has('E')) && (self.0 & ALL_CLASSES != 0 || self.has('n'))
@@ -70,19 +65,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_are_formatted_as_in_redis_8_8() {
+    fn flags_are_formatted_in_the_order_of_redis() {
         let cases = [
             ("", ""),
             ("KA", "AK"),
             ("EKg", "gKE"),
             ("Ex", "xE"),
             ("Kn", "nK"),
-            ("AnE", "AE"),
+            ("EnA", "AnE"),
             ("g$lshzxetd", "g$lshzxetd"),
             ("g$lshzxetda", "A"),
         ];
         for (given, shown) in cases {
-            assert_eq!(EventFlags::parse(given).unwrap().to_config(), shown);
+            assert_eq!(EventFlags::parse(given).unwrap().letters(), shown);
         }
     }
 

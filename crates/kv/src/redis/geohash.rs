@@ -16,6 +16,9 @@ use pontoon_search::geo::{self, EARTH_RADIUS_M, LATITUDE_MAX, LONGITUDE_MAX, RAD
 /// position.
 const STEPS: u32 = 26;
 
+/// The scores that Redis decodes as a position: those that fit into 64 bits.
+pub(crate) const SCORES: Range<f64> = 0.0..(1_u128 << 64) as f64;
+
 /// Longitude and latitude in degrees.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Position {
@@ -63,9 +66,9 @@ impl Position {
     }
 }
 
-/// Integer part of a score. Scores that aren't geohashes give the same result as Redis on x86-64.
+/// Integer part of a score. Outside of [`SCORES`], it's the same as in Redis 8.8 on x86-64.
 fn integer(score: f64) -> u64 {
-    const OUT_OF_RANGE: f64 = (1_u128 << 64) as f64;
+    const OUT_OF_RANGE: f64 = SCORES.end;
     match score {
         ..0.0 => (score as i64).cast_unsigned(),
         OUT_OF_RANGE.. => 0,

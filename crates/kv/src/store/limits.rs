@@ -315,7 +315,7 @@ impl Setting {
     pub fn to_config(self, value: u64) -> String {
         match self.unit {
             Unit::Mode | Unit::Eviction | Unit::Reads | Unit::Switch => self.format(value),
-            Unit::Events => EventFlags(value as u16).to_config(),
+            Unit::Events => EventFlags(value as u16).letters(),
             _ => value.to_string(),
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use pontoon_kv::Reply;
+use pontoon_kv::{FeatureLevel, Reply};
 
 use super::{Call, Expected, NoReply, Value, bytes, count, is, items, parse, texts};
 
@@ -41,6 +41,7 @@ impl Call<'_> {
             .map_or(Ok(usize::MAX), |most| parse(&most[0]));
         let is_pending = !self.has(3, "NOACK");
         let (min_idle, reply) = (self.option(3, "CLAIM").and_then(<[_]>::first).cloned(), self.reply);
+        let level = self.model.limits.level;
         let Some(Value::Stream(stream)) = self.keys().get_mut(key).map(|key| &mut key.value) else {
             return Err(NoReply::NoOpinion);
         };
@@ -50,7 +51,7 @@ impl Call<'_> {
                 let most = most?;
                 let mut found = match &min_idle {
                     None => Vec::new(),
-                    Some(ms) if ms == "0" => stream.claim(group, consumer, most, reply)?,
+                    Some(ms) if ms == "0" => stream.claim(group, consumer, most, reply, level)?,
                     Some(_) => return Err(NoReply::NoOpinion),
                 };
                 let new = stream.deliver(group, is_pending.then_some(consumer), most - found.len())?;
@@ -69,13 +70,13 @@ impl Call<'_> {
                 }
                 Ok(Reply::Array(found.into_iter().take(most?).map(entry).collect()))
             }
-            _ => stream.execute(name, &args[1..]),
+            _ => stream.execute(name, &args[1..], level),
         }
     }
 }
 
 impl Stream {
-    fn execute(&mut self, name: &str, args: &[Bytes]) -> Expected {
+    fn execute(&mut self, name: &str, args: &[Bytes], level: FeatureLevel) -> Expected {
         let len = self.entries.len();
         Ok(match (name, args) {
             ("xlen", []) => count(len),
@@ -105,20 +106,23 @@ impl Stream {
                 };
                 for id in self.entries.range(..end).map(|(id, _)| *id).collect::<Vec<_>>() {
                     if self.entries.len() > len_max {
-                        self.remove(id, option);
+                        self.remove(id, option, level);
                     }
                 }
                 count(len - self.entries.len())
             }
             ("xdelex", [option, word, _, ids @ ..]) if is(word, "IDS") => Reply::Array(
-                parse_ids(ids)?.into_iter().map(|id| Reply::Integer(self.remove(id, option))).collect(),
+                parse_ids(ids)?
+                    .into_iter()
+                    .map(|id| Reply::Integer(self.remove(id, option, level)))
+                    .collect(),
             ),
             ("xackdel", [group, option, word, _, ids @ ..])
                 if is(word, "IDS") && self.groups.contains_key(group) =>
             {
                 let replies = parse_ids(ids)?.into_iter().map(|id| {
                     let was_pending = self.groups.get_mut(group).unwrap().pending.remove(&id).is_some();
-                    Reply::Integer(if was_pending { self.remove(id, option).abs() } else { -1 })
+                    Reply::Integer(if was_pending { self.remove(id, option, level).abs() } else { -1 })
                 });
                 Reply::Array(replies.collect())
             }
@@ -155,10 +159,14 @@ impl Stream {
     }
 
     /// Removes an entry as `XDELEX` does with this option, and returns its reply.
-    fn remove(&mut self, id: Id, option: &[u8]) -> i64 {
+    fn remove(&mut self, id: Id, option: &[u8], level: FeatureLevel) -> i64 {
         let is_needed = |group: &Group| group.last_id < id || group.pending.contains_key(&id);
         if is(option, "ACKED") && self.groups.values().any(is_needed) {
-            return 2;
+            return if level.rules().reports_missing_entries && !self.entries.contains_key(&id) {
+                -1
+            } else {
+                2
+            };
         }
         for group in self.groups.values_mut().filter(|_| is(option, "DELREF")) {
             group.pending.remove(&id);
@@ -174,10 +182,18 @@ impl Stream {
         consumer: &Bytes,
         most: usize,
         reply: &Reply,
+        level: FeatureLevel,
     ) -> Result<Vec<Reply>, NoReply> {
         let pending = &mut self.groups.get_mut(group).ok_or(NoReply::Error)?.pending;
         let mut left = pending.clone();
         left.retain(|id, _| self.entries.contains_key(id));
+        if level.rules().claim_drops_deleted && left.len() < pending.len() {
+            // Which deleted entries come before the last claimed one depends on the delivery times.
+            if most <= left.len() {
+                return Err(NoReply::NoOpinion);
+            }
+            pending.clone_from(&left);
+        }
         let actual = if let Reply::Streams(streams) = reply { items(&streams[0].1) } else { &[] };
         let mut claimed = Vec::new();
         for at in 0..most.min(left.len()) {

@@ -73,9 +73,10 @@ impl Aggregate {
         }
     }
 
-    /// One set's contribution to a member's score. An infinite score with weight 0 yields NaN.
-    fn weighted(self, score: f64, weight: f64) -> f64 {
-        if matches!(self, Aggregate::Count) { weight } else { score * weight }
+    /// One set's contribution to a member's score. Zero times infinity yields `undefined`.
+    fn weighted(self, score: f64, weight: f64, undefined: f64) -> f64 {
+        let product = if matches!(self, Aggregate::Count) { weight } else { score * weight };
+        if product.is_nan() { undefined } else { product }
     }
 }
 
@@ -206,16 +207,14 @@ impl Plan {
         if how != Combine::Difference {
             self.sources.sort_by_key(|(source, _)| source.len());
         }
+        // A NaN makes a sum 0, and changes no minimum or maximum.
+        let undefined = if call.rules().zeroes_undefined_products { 0.0 } else { f64::NAN };
         let mut members = Combined::default();
         let visited = if how == Combine::Union { self.sources.len() } else { 1 };
         for (source, weight) in &self.sources[..visited] {
             let mut positions = Upcoming::new(call, 0..source.len());
             source.visit(call, &mut |call, member, score| {
-                // As in Redis 8.8, only this NaN counts as 0. One from a later set of an
-                // intersection makes a sum 0, and changes no minimum or maximum.
-                let mut score = Some(self.aggregate.weighted(score, *weight))
-                    .filter(|score| !score.is_nan())
-                    .unwrap_or(0.0);
+                let mut score = self.aggregate.weighted(score, *weight, 0.0);
                 if how != Combine::Union {
                     let others = || self.sources[1..].iter().map(|(other, _)| other);
                     positions
@@ -226,7 +225,8 @@ impl Plan {
                                 return Ok(true);
                             }
                             (Some(found), _) => {
-                                score = self.aggregate.apply(score, self.aggregate.weighted(found, *weight))
+                                let part = self.aggregate.weighted(found, *weight, undefined);
+                                score = self.aggregate.apply(score, part);
                             }
                             (None, _) => {}
                         }

@@ -80,8 +80,10 @@ impl Positions {
         for (at, id) in ids.iter().enumerate() {
             // Entries between the two ids may have been trimmed or deleted. They count as read.
             let is_adjacent = (has_earlier || at > 0) && !stream.history.has_gap_after(group.last_id);
-            group.entries_read = match (group.entries_read, known) {
-                (Some(read), _) if is_adjacent => Some(next_count(read)),
+            let next =
+                group.entries_read.map(next_count).filter(|read| is_possible(call, stream.history, *read));
+            group.entries_read = match (next, known) {
+                (Some(read), _) if is_adjacent => Some(read),
                 (_, None) => known.insert(Positions::of(call, stream)?).count_to(*id),
                 (_, Some(positions)) => positions.count_to(*id),
             };
@@ -91,16 +93,26 @@ impl Positions {
     }
 
     /// Number of entries that a group has yet to read, or nil if the number is unknown.
-    fn lag(&self, group: &Group) -> Reply {
+    fn lag(&self, call: &Call, group: &Group) -> Reply {
         if self.len == 0 || group.last_id.max(self.history.max_deleted_id) < self.first_id {
             return Reply::length(self.len);
         }
         let read = match group.entries_read {
-            Some(read) if !self.history.has_gap_after(group.last_id) => Some(read),
+            Some(read)
+                if is_possible(call, self.history, read) && !self.history.has_gap_after(group.last_id) =>
+            {
+                Some(read)
+            }
             _ => self.count_to(group.last_id),
         };
         read.map_or(Reply::Nil, |read| Reply::length(self.history.entries_added.wrapping_sub(read)))
     }
+}
+
+/// Whether a group can have read this many entries. `ENTRIESREAD`, `ENTRIESADDED` and `RESTORE` can
+/// set counters that contradict each other, which would make the lag negative.
+fn is_possible(call: &Call, history: History, entries_read: u64) -> bool {
+    entries_read <= history.entries_added || !call.rules().bounds_entries_read
 }
 
 fn xinfo_groups(call: &mut Call) -> Result<Reply, Failure> {
@@ -192,7 +204,7 @@ fn groups(call: &mut Call, stream: &Stream) -> Result<Reply, Failure> {
             ("pending", Reply::length(stream.count_pending(call, &group, None)?)),
             ("last-delivered-id", id_reply(call, group.last_id)?),
             ("entries-read", group.entries_read.map_or(Reply::Nil, Reply::length)),
-            ("lag", positions.lag(&group)),
+            ("lag", positions.lag(call, &group)),
         ];
         groups.push(map(call, fields)?);
         Ok(())
@@ -239,7 +251,7 @@ fn full_groups(call: &mut Call, stream: &Stream, count: u64) -> Result<Reply, Fa
             ("name", call.text(name)?),
             ("last-delivered-id", id_reply(call, group.last_id)?),
             ("entries-read", group.entries_read.map_or(Reply::Nil, Reply::length)),
-            ("lag", positions.lag(&group)),
+            ("lag", positions.lag(call, &group)),
             ("pel-count", Reply::length(stream.count_pending(call, &group, None)?)),
             ("nacked-count", Reply::length(stream.count_released(call, &group)?)),
             ("pending", pending(call, stream, &group, None, count)?),

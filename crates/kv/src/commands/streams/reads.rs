@@ -20,8 +20,8 @@ use crate::{
     store::layout::corrupt,
 };
 
-/// `CLAIM` sets deleted entries aside once it meets this many, so later calls needn't skip them
-/// again. Smaller numbers stay in place, because `XSETID` allows their ids to be reused.
+/// `CLAIM` sets the entries that it skips aside once it meets this many, so later calls needn't
+/// skip them again. Smaller numbers stay in place, because `XSETID` allows their ids to be reused.
 const SET_ASIDE_MIN: usize = 64;
 
 /// Memory of a pending entry and its id. Prices can't use `size_of`, which depends on the compiler.
@@ -259,43 +259,69 @@ pub(super) fn xreadgroup(call: &mut Call) -> Result<Reply, Failure> {
 #[derive(Default)]
 pub(super) struct IdleEntries {
     pub(super) found: Vec<(StreamId, Pending)>,
-    /// Idle entries that the stream no longer has, which stay pending as in Redis, and the
-    /// leftovers of removed consumers.
-    deleted: Vec<StreamId>,
+    /// Pending entries that the stream no longer has, and that stop being pending.
+    dropped: Vec<StreamId>,
+    /// The leftovers of removed consumers, and any deleted entries that stay pending.
+    skipped: Vec<StreamId>,
     /// Milliseconds until the next entry has been idle for long enough, if the search has reached
     /// one.
     pub(super) next_ms: Option<u64>,
 }
 
 impl IdleEntries {
-    /// Finds up to `count_max` entries, which must not be 0.
+    /// Finds up to `count_max` entries, which must not be 0. The request reads this many `streams`.
     pub(super) fn find(
         call: &mut Call,
         stream: &Stream,
         group: &Group,
         min_idle_ms: u64,
         count_max: u64,
+        streams: usize,
     ) -> Result<IdleEntries, Failure> {
         let mut idle = IdleEntries::default();
         let now = call.now().0;
-        let deleted_max = delivered_max(call) / 4;
+        let drops = call.rules().claim_drops_deleted;
+        let mut useless_max = (delivered_max(call) / 4) as usize;
+        if drops {
+            // The request's streams share one budget.
+            useless_max = (useless_max / streams).max(useless_max.min(SET_ASIDE_MIN));
+        }
         stream.visit_longest_idle(call, group, &mut |call, id, pending| {
             match pending {
                 Some(pending) if pending.idle_ms(now) < min_idle_ms => {
-                    idle.next_ms = Some(min_idle_ms - pending.idle_ms(now));
-                    return Ok(false);
+                    // As in Redis, deleted entries at the front needn't be idle.
+                    if !drops || !idle.found.is_empty() || stream.contains(call, id)? {
+                        idle.next_ms = Some(min_idle_ms - pending.idle_ms(now));
+                        return Ok(false);
+                    }
+                    idle.dropped.push(id);
                 }
                 Some(pending) if stream.contains(call, id)? => idle.found.push((id, pending)),
-                _ => idle.deleted.push(id),
+                Some(_) if drops => idle.dropped.push(id),
+                _ => idle.skipped.push(id),
             }
-            Ok((idle.found.len() as u64) < count_max && (idle.deleted.len() as u64) < deleted_max)
+            Ok((idle.found.len() as u64) < count_max && idle.dropped.len() + idle.skipped.len() < useless_max)
         })?;
+        if drops && idle.dropped.is_empty() {
+            idle.dropped = stream.deleted_aside(call, group, useless_max)?;
+        }
         Ok(idle)
     }
 
-    /// Whether the search has skipped so many deleted entries that they should be set aside.
+    /// Whether [`IdleEntries::clean_up`] has anything to do.
     pub(super) fn is_cluttered(&self) -> bool {
-        self.deleted.len() >= SET_ASIDE_MIN
+        !self.dropped.is_empty() || self.skipped.len() >= SET_ASIDE_MIN
+    }
+
+    fn clean_up(&self, call: &mut Call, stream: &mut Stream, group: &Group) -> Result<(), Failure> {
+        if self.is_cluttered() {
+            self.skipped.iter().try_for_each(|id| stream.set_aside(call, group, *id))?;
+        }
+        let mut dropped = Upcoming::new(call, &self.dropped);
+        while let Some(&id) = dropped.next(call, |probe, id| stream.probe_pending(probe, group, *id)) {
+            stream.remove_pending(call, group, id)?;
+        }
+        Ok(())
     }
 }
 
@@ -322,7 +348,8 @@ impl Delivery {
         let mut delivery = Delivery::default();
         let now = call.now();
         if let Some(min_idle_ms) = request.min_idle_ms {
-            delivery.idle = IdleEntries::find(call, stream, group, min_idle_ms, request.count_max)?;
+            let streams = request.keys.len();
+            delivery.idle = IdleEntries::find(call, stream, group, min_idle_ms, request.count_max, streams)?;
         }
         let found = delivery.idle.found.clone();
         let mut found = Upcoming::new(call, found.iter().enumerate());
@@ -373,9 +400,7 @@ impl Delivery {
         is_pending: bool,
     ) -> Result<(), Failure> {
         let first = Pending { consumer: Some(consumer), delivered_ms: call.now().0, deliveries: 1 };
-        if self.idle.is_cluttered() {
-            self.idle.deleted.iter().try_for_each(|id| stream.set_aside(call, group, *id))?;
-        }
+        self.idle.clean_up(call, stream, group)?;
         for (id, old) in &self.idle.found {
             stream.put_pending(
                 call,

@@ -277,6 +277,9 @@ fn remove(
                 break;
             }
         }
+        if is_needed && call.rules().reports_missing_entries {
+            is_needed = stream.contains(call, id)?;
+        }
         replies.push(match is_needed {
             true => STILL_NEEDED,
             false if stream.remove(call, id)? || acknowledges.is_some() => REMOVED,

@@ -45,7 +45,7 @@ pub(super) fn xready(call: &mut Call) -> Result<Reply, Failure> {
             return Ok(Reply::length((stream.len() - read).div_ceil(request.count_max)));
         }
         let Some(min_idle_ms) = request.min_idle_ms else { continue };
-        let idle = IdleEntries::find(call, &stream, &group, min_idle_ms, 1)?;
+        let idle = IdleEntries::find(call, &stream, &group, min_idle_ms, 1, request.keys.len())?;
         match idle.found.first() {
             Some((_, pending)) if pending.consumer.is_none() => return Ok(Reply::Integer(1)),
             None if !idle.is_cluttered() => delays_ms.extend(idle.next_ms),

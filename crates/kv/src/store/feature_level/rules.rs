@@ -47,6 +47,11 @@ const LEVEL_1: Rules = Rules {
     rereads_all_pending: false,
     honors_large_counts: false,
     database_imports: false,
+    zeroes_undefined_products: false,
+    reports_missing_entries: false,
+    bounds_entries_read: false,
+    checks_geohashes: false,
+    claim_drops_deleted: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -96,7 +101,17 @@ const LEVEL_4: Rules = Rules {
     ..LEVEL_3
 };
 
-const LEVEL_5: Rules = Rules { release: "0.4.0", revision: Some(1), is_frozen: false, ..LEVEL_4 };
+const LEVEL_5: Rules = Rules {
+    release: "0.4.0",
+    revision: Some(1),
+    is_frozen: false,
+    zeroes_undefined_products: true,
+    reports_missing_entries: true,
+    bounds_entries_read: true,
+    checks_geohashes: true,
+    claim_drops_deleted: true,
+    ..LEVEL_4
+};
 
 /// How a cluster behaves at one feature level.
 ///
@@ -163,6 +178,17 @@ pub struct Rules {
     pub honors_large_counts: bool,
     /// Whether an import can be confined to some databases, while clients use the others.
     pub database_imports: bool,
+    /// Whether zero times infinity counts as 0 in every set of an intersection, rather than only in
+    /// the smallest.
+    pub zeroes_undefined_products: bool,
+    /// Whether `XDELEX` and `XACKDEL` with `ACKED` call an entry needed only if it exists.
+    pub reports_missing_entries: bool,
+    /// Whether a consumer group never counts more entries as read than were added to its stream.
+    pub bounds_entries_read: bool,
+    /// Whether a member has no position if its score is out of the range of a geohash.
+    pub checks_geohashes: bool,
+    /// Whether `XREADGROUP` with `CLAIM` removes the deleted entries that it finds pending.
+    pub claim_drops_deleted: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so

@@ -324,6 +324,29 @@ impl Stream {
         self.place(records, group, id, Some(old), &old.pending, SET_ASIDE)
     }
 
+    /// Returns the deleted entries among the first `count_max` that were set aside. Leftovers
+    /// could hide them in any number, so this finds none until the reaper has removed those.
+    pub(crate) fn deleted_aside(
+        &self,
+        records: &mut impl Records,
+        group: &Group,
+        count_max: usize,
+    ) -> Result<Vec<StreamId>, Failure> {
+        let mut ids = Vec::new();
+        if self.has_leftovers {
+            return Ok(ids);
+        }
+        let mut left = count_max;
+        self.visit_section(records, group, SET_ASIDE, &mut |records, id, _| {
+            if !self.contains(records, id)? {
+                ids.push(id);
+            }
+            left = left.saturating_sub(1);
+            Ok(left > 0)
+        })?;
+        Ok(ids)
+    }
+
     /// Removes an entry from the pending entries of a group. Returns whether the entry was pending.
     pub(crate) fn remove_pending(
         &mut self,
