@@ -45,7 +45,7 @@ settings: {}
 # Additional `pontoon serve` settings, as environment variables: { PONTOON_LOG_FORMAT: json }
 env: {}
 
-# An existing Secret, with the keys `password` (for clients) and `secret` (for servers, at least 16 characters).
+# An existing Secret, with the keys `password` (for clients) and `secret` (for servers, as from `pontoon secret`).
 # If empty, the chart generates both. Set this if a tool renders the chart with `helm template`, as Argo CD does.
 existingSecret: ""
 

@@ -104,7 +104,7 @@ impl Archiver {
         fail: Sender<(ShardId, Failure)>,
     ) -> Result<Archiver, Failure> {
         let shard = archive.shard;
-        info!(archive = %args.location, %shard, "archiving");
+        info!(archive = %args.location.absolute(), %shard, "archiving");
         let (running, stopped) = bounded(0);
         let shared = Arc::new(Shared {
             archive,

@@ -1,10 +1,8 @@
 //! Command-line options for writing and reading archives.
 
-use std::{
-    path::PathBuf,
-    str::FromStr,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+mod time;
+
+use std::{path::PathBuf, str::FromStr, time::UNIX_EPOCH};
 
 use clap::{
     Args,
@@ -17,6 +15,7 @@ use pontoon_cli_support::{
 use pontoon_kv::{ClusterId, Database, ProxyId, registry};
 use pontoon_resp::cluster::ShardId;
 
+use self::time::unix_ms;
 use crate::{encryption::PublicKey, store::Location};
 
 /// Options for `pontoon archive`.
@@ -239,50 +238,4 @@ pub fn location() -> impl TypedValueParser<Value = Location> {
 /// This machine's Unix time in milliseconds.
 pub fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
-}
-
-fn unix_ms(text: &str) -> Result<u64, &'static str> {
-    let ago = || SystemTime::now().checked_sub(text.parse::<HumanDuration>().ok()?.0);
-    let time = timestamp(text.trim()).or_else(ago).ok_or(
-        "use a time with its zone, such as 2026-12-24T03:06:09Z or 2026-12-24T05:06:09+02:00, or an age \
-         such as 10m",
-    )?;
-    Ok(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64)
-}
-
-/// Parses a time that ends in `Z` or an offset. One without a zone might be intended as local time.
-fn timestamp(text: &str) -> Option<SystemTime> {
-    // humantime reads only UTC.
-    let utc = |text: &str| humantime::parse_rfc3339_weak(text).ok();
-    if let Some((_, rest)) = text.split_once('Z') {
-        return if rest.is_empty() { utc(text) } else { None };
-    }
-    let (local, offset) = text.split_at(text.rfind(['+', '-'])?);
-    let local = utc(&format!("{}Z", local.trim_end()))?;
-    let digits = offset[1..].replacen(':', "", 1);
-    let (hours, minutes) = digits.split_at_checked(2).filter(|_| matches!(digits.len(), 2 | 4))?;
-    let hours = hours.parse().ok().filter(|hours: &u64| *hours < 24)?;
-    let minutes = format!("0{minutes}").parse().ok().filter(|minutes: &u64| *minutes < 60)?;
-    let shift = Duration::from_secs(hours * 3600 + minutes * 60);
-    if offset.starts_with('+') { local.checked_sub(shift) } else { local.checked_add(shift) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_is_parsed_as_a_utc_timestamp_or_an_age() {
-        assert_eq!(unix_ms("2026-12-24T03:06:09Z"), Ok(1_798_081_569_000));
-        assert_eq!(unix_ms("2026-12-24 03:06:09.123Z"), Ok(1_798_081_569_123));
-        for time in ["05:06:09+02:00", "03:06:09+00:00", "00:36:09-02:30", "08:51:09 +0545", "04:06:09+01"] {
-            assert_eq!(unix_ms(&format!("2026-12-24T{time}")), Ok(1_798_081_569_000), "{time}");
-        }
-        for time in ["", "T03:06:09", "T03:06:09+2", "T03:06:09+24:00", "T03:06:09Z+02:00"] {
-            assert!(unix_ms(&format!("2026-12-24{time}")).is_err(), "{time}");
-        }
-        let before = now_ms();
-        let ago = unix_ms("10m").unwrap();
-        assert!((before..=now_ms()).contains(&(ago + 600_000)));
-    }
 }

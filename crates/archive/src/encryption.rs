@@ -72,10 +72,19 @@ impl PrivateKeys {
     /// Reads an identity file written by `age-keygen`.
     pub(crate) fn read(file: &Path) -> Result<PrivateKeys, Failure> {
         let keys = login::read(file, |text| {
-            let lines = login::secrets(text)?;
-            let file = IdentityFile::from_buffer(lines.as_bytes()).ok();
-            file.and_then(|file| file.into_identities().ok())
-                .ok_or("each line must be a comment, or a whole private key as written by age-keygen")
+            let mut keys = Vec::new();
+            for (number, line) in login::lines(text)?.into_iter().filter(|(_, line)| !login::is_comment(line))
+            {
+                let file = IdentityFile::from_buffer(line.as_bytes()).ok();
+                keys.extend(file.and_then(|file| file.into_identities().ok()).ok_or(format!(
+                    "line {number} must be a comment, or a whole private key as written by age-keygen"
+                ))?);
+            }
+            if keys.is_empty() {
+                Err("it's empty: use the file that age-keygen has written".to_string())
+            } else {
+                Ok(keys)
+            }
         });
         keys.map(PrivateKeys).map_err(|error| Failure::new(format_args!("--identity-file: {error}")))
     }

@@ -12,11 +12,11 @@ use std::{
     fmt,
     fs::File,
     io::{self, Read},
-    path::{Path, PathBuf},
+    path::{self, Path, PathBuf},
     sync::Arc,
 };
 
-use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_cli_support::{path::check_local, terminal::failure::Failure};
 
 /// The kind of the error for reading an object that is in cold storage, such as S3 Glacier.
 pub(crate) const COLD: io::ErrorKind = io::ErrorKind::ResourceBusy;
@@ -91,16 +91,21 @@ impl Location {
     ///
     /// # Errors
     ///
-    /// Returns a usage hint if the scheme is unsupported or the bucket name is missing.
+    /// Returns a usage hint if the scheme is unsupported, the bucket name is missing, or a path
+    /// doesn't [look local](check_local).
     pub fn parse(text: OsString) -> Result<Location, String> {
         let is_scheme = |scheme: &str| scheme.bytes().all(|byte| byte.is_ascii_alphanumeric());
         // A secret key may contain slashes.
         let has_login = |path: &str| {
             path.contains('@') && path.split('/').next().is_some_and(|bucket| bucket.contains([':', '@']))
         };
+        let local = |path: PathBuf| match check_local(&path) {
+            Ok(()) => Ok(Location::Path(path)),
+            Err(reason) => Err(format!("{reason}. For a bucket, use s3://BUCKET/NAME")),
+        };
         match text.to_str().and_then(|text| text.split_once("://")).filter(|(scheme, _)| is_scheme(scheme)) {
-            None => Ok(Location::Path(text.into())),
-            Some(("file", path)) => Ok(Location::Path(path.into())),
+            None => local(text.into()),
+            Some(("file", path)) if path.starts_with('/') => local(path.into()),
             Some(("s3", path)) if has_login(path) => {
                 Err("the URL can't include keys: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY".into())
             }
@@ -113,6 +118,14 @@ impl Location {
                      AWS_ENDPOINT"
                     .into())
             }
+        }
+    }
+
+    /// Returns this location with a path that doesn't depend on the working directory, for logs.
+    pub(crate) fn absolute(&self) -> Location {
+        match self {
+            Location::Path(path) => Location::Path(path::absolute(path).unwrap_or_else(|_| path.clone())),
+            Location::S3 { .. } => self.clone(),
         }
     }
 

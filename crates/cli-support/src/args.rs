@@ -6,7 +6,11 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use pontoon_kv::ClusterId;
 use pontoon_resp::{Address, cluster::ShardId};
 
-use crate::{login::PasswordArgs, terminal::units::HumanDuration, url::Url};
+use crate::{
+    login::PasswordArgs,
+    terminal::units::HumanDuration,
+    url::{Url, is_host},
+};
 
 /// Default of `--servers`: the addresses of the servers that `pontoon up` starts.
 pub const SERVERS_DEFAULT: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
@@ -108,8 +112,7 @@ fn server_address(text: &str) -> Result<String, String> {
         return Url::parse(text).map(|url| url.address).map_err(|error| format!("it {error}"));
     }
     match Address::parse(text.trim()) {
-        // Later errors would show a login as part of the host's name.
-        Some(Address { host, port }) if port > 0 && !host.contains('@') => Ok(text.trim().to_string()),
+        Some(Address { host, port }) if port > 0 && is_host(host) => Ok(text.trim().to_string()),
         _ => Err("use HOST:PORT or redis://HOST:PORT for each server, such as 127.0.0.1:7001".to_string()),
     }
 }

@@ -12,6 +12,8 @@ pub mod login;
 
 pub mod url;
 
+pub mod path;
+
 pub mod args;
 
 pub mod remote;

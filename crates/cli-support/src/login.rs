@@ -11,8 +11,17 @@ use clap::Args;
 use pontoon_net::{Reloaded, input};
 use pontoon_resp::ErrorCode;
 
-/// How comments and other boilerplate lines begin. They're public, so they're never a secret.
-const COMMENT_STARTS: [&str; 4] = ["#", "// ", "; ", "-----"];
+/// How comments begin. They're public, so they're never a secret.
+const COMMENT_STARTS: [&str; 3] = ["#", "// ", "; "];
+
+/// What precedes a quoted word of the request in those of Redis's errors that a password can reach.
+const QUOTE_STARTS: [&str; 5] = [
+    "unknown command '",
+    "unknown subcommand '",
+    "unknown subcommand or wrong number of arguments for '",
+    "HELLO option '",
+    "CONFIG SET - '",
+];
 
 /// The environment variables that contain a password.
 const PASSWORD_VARIABLES: [&str; 2] = ["PONTOON_PASSWORD", "PONTOON_SOURCE_PASSWORD"];
@@ -75,7 +84,7 @@ pub fn check_environment() -> Result<(), String> {
         let checked = match env::var(variable) {
             Ok(text) if PASSWORD_VARIABLES.contains(&variable) => password(&text).map(drop),
             Ok(_) | Err(VarError::NotPresent) => Ok(()),
-            Err(VarError::NotUnicode(_)) => Err("it isn't UTF-8 text"),
+            Err(VarError::NotUnicode(_)) => Err("it isn't UTF-8 text".to_string()),
         };
         checked.map_err(|reason| format!("cannot use {variable}: {reason}"))?;
     }
@@ -104,39 +113,47 @@ pub fn read<T, E: Display>(path: &Path, parse: impl Fn(&str) -> Result<T, E>) ->
     parse(&text).map_err(|error| refusal(&error))
 }
 
-/// Returns the only line of [`secrets`], which is empty if the text is blank.
+/// Returns the only one of the [`lines`] that isn't a comment, which is empty if the text is blank.
 ///
 /// # Errors
 ///
-/// Fails like [`secrets`], and if there are several lines.
-pub fn password(text: &str) -> Result<String, &'static str> {
+/// Fails like [`lines`], and if there are several.
+pub fn password(text: &str) -> Result<String, String> {
     // Password generators also use `#`, and a comment is rarely one word alone in its file.
     let word = trim(text);
     if !word.contains(|letter: char| letter.is_whitespace() || letter.is_control()) {
         return Ok(word.to_string());
     }
-    Some(secrets(text)?)
-        .filter(|lines| !lines.contains('\n'))
-        .ok_or("it has several lines: keep only the password, and start any comments with #")
+    match Vec::from_iter(lines(text)?.into_iter().filter(|(_, line)| !is_comment(line)))[..] {
+        [(first, _), (second, _), ..] => Err(format!(
+            "it has several lines ({first} and {second}): keep only the password, and start any comments with #"
+        )),
+        ref rest => Ok(rest.iter().map(|(_, line)| *line).collect()),
+    }
 }
 
-/// Returns the lines of a text without comments, blank lines, and the invisible characters around
-/// each line.
+/// Returns the lines of a text that aren't blank, [trimmed](trim) and with their numbers from 1.
 ///
 /// # Errors
 ///
 /// Fails if the text has only comments, or isn't text. The message doesn't quote it.
-pub fn secrets(text: &str) -> Result<String, &'static str> {
-    let is_comment = |line: &&str| COMMENT_STARTS.iter().any(|start| line.starts_with(start));
-    let (comments, lines): (Vec<_>, Vec<_>) =
-        text.split(['\n', '\r']).map(trim).filter(|line| !line.is_empty()).partition(is_comment);
-    if lines.is_empty() && !comments.is_empty() {
-        return Err("it contains only comments, such as lines that start with #");
+pub fn lines(text: &str) -> Result<Vec<(usize, &str)>, String> {
+    let all = text.lines().flat_map(|line| line.split('\r')).map(trim);
+    let lines = Vec::from_iter((1..).zip(all).filter(|(_, line)| !line.is_empty()));
+    if !lines.is_empty() && lines.iter().all(|(_, line)| is_comment(line)) {
+        return Err("it contains only comments, such as lines that start with #".to_string());
     }
-    if lines.iter().any(|line| line.contains(|letter: char| letter.is_control() && letter != '\t')) {
-        return Err("it contains control characters: save it as UTF-8 text");
+    let is_binary =
+        |line: &str| !is_comment(line) && line.contains(|letter: char| letter.is_control() && letter != '\t');
+    match lines.iter().find(|(_, line)| is_binary(line)) {
+        Some((number, _)) => Err(format!("line {number} contains control characters: save it as UTF-8 text")),
+        None => Ok(lines),
     }
-    Ok(lines.join("\n"))
+}
+
+/// Whether one of the [`lines`] is a comment.
+pub fn is_comment(line: &str) -> bool {
+    COMMENT_STARTS.iter().any(|start| line.starts_with(start))
 }
 
 /// Removes the blanks and zero-width characters that editors and web pages leave around a secret.
@@ -152,18 +169,36 @@ pub fn with_advice(refusal: &str) -> String {
     format!("{}{}", without_secrets(refusal), advice(refusal).unwrap_or_default())
 }
 
-/// Removes the arguments that Redis's errors quote and that may be passwords: those of an unknown
-/// command, and any ACL rule that isn't about commands, keys or channels.
+/// Removes the words that Redis's errors quote and that may be passwords. Only those with the shape
+/// of a name remain, and ACL rules about commands, keys or channels.
 pub fn without_secrets(error: &str) -> String {
     let error = error.split(", with args beginning with").next().unwrap_or_default();
-    if let Some((start, rest)) = error.split_once("SETUSER modifier '")
-        && !rest.starts_with(['+', '-', '~', '%', '&'])
-        && !rest.starts_with("db=")
-    {
-        let reason = rest.rsplit_once("': ").map_or("", |(_, reason)| reason);
-        return format!("{start}SETUSER modifier '***': {reason}");
+    if let Some((start, rest)) = error.split_once("SETUSER modifier '") {
+        let (rule, reason) = rest.rsplit_once("': ").unwrap_or((rest, ""));
+        let is_public = (rule.starts_with(['+', '-', '~', '%', '&']) || rule.starts_with("db="))
+            && rule.bytes().all(|byte| byte.is_ascii_graphic() && !b"<>#".contains(&byte));
+        return format!("{start}SETUSER modifier '{}': {reason}", if is_public { rule } else { "***" });
     }
-    error.to_string()
+    let Some(start) = QUOTE_STARTS.iter().find_map(|start| Some(error.find(start)? + start.len())) else {
+        return error.to_string();
+    };
+    // Only settings have digits in their names.
+    let is_setting = error[..start].contains("CONFIG SET");
+    let is_in_name = |letter: char| {
+        letter.is_ascii_alphabetic() || "._-|".contains(letter) || is_setting && letter.is_ascii_digit()
+    };
+    let after_name = error[start..].trim_start_matches(is_in_name);
+    let shown = match after_name.chars().next() {
+        _ if after_name == "'" || after_name.starts_with("'. ") || after_name.starts_with("': ") => {
+            return error.to_string();
+        }
+        // This separator is the mistake, such as a no-break space.
+        Some(next) if next == '=' || trim(&next.to_string()).is_empty() => {
+            error.len() - after_name.len() + next.len_utf8()
+        }
+        _ => start,
+    };
+    format!("{}***'", &error[..shown])
 }
 
 /// Returns a parenthesized hint about the flags to change after an authentication or TLS error, or

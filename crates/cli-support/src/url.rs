@@ -57,6 +57,9 @@ impl Url {
         }
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
         let address = Address::parse_with_default_port(host, PORT_DEFAULT).ok_or(UrlError::Malformed)?;
+        if !is_host(address.host) {
+            return Err(UrlError::Malformed);
+        }
         if !matches!(path, "" | "0") {
             return Err(UrlError::Database);
         }
@@ -85,6 +88,12 @@ impl Url {
             ),
         }
     }
+}
+
+/// Whether a text has the shape of a host name or an IP address. Connection errors name the host, so
+/// it mustn't be the rest of a connection string, with its password.
+pub fn is_host(text: &str) -> bool {
+    text.chars().all(|letter| letter.is_alphanumeric() || "._-:%".contains(letter))
 }
 
 /// Returns the text after the scheme, and whether the scheme means TLS.

@@ -15,7 +15,7 @@ mod shell;
 mod split;
 mod usage;
 
-use std::{ffi::OsString, path::PathBuf, process::ExitCode};
+use std::{any::TypeId, ffi::OsString, path::PathBuf, process::ExitCode};
 
 use clap::{
     Arg, ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand,
@@ -26,6 +26,7 @@ use pontoon_archive::args::{HistoryArgs, UndoArgs};
 use pontoon_cli_support::{
     args::{CallArgs, ClientArgs},
     login::{self, PasswordArgs},
+    path,
     terminal::failure::Failure,
 };
 use pontoon_migrate::args::{CompareArgs, CopyArgs, ExportArgs, ImportArgs};
@@ -411,8 +412,9 @@ fn version(commit: Option<&str>) -> &'static str {
 /// Returns the exit code to use after printing a usage error, the help or the version.
 pub fn parse() -> Result<Cli, ExitCode> {
     login::check_environment().map_err(|error| Failure::new(error).report())?;
-    let matches =
-        help::with_headings(Cli::command()).version(version(option_env!("PONTOON_COMMIT"))).try_get_matches();
+    // Usage errors are recognized by the command's name, even if the binary has another one.
+    let command = with_local_paths(help::with_headings(Cli::command())).bin_name("pontoon");
+    let matches = command.version(version(option_env!("PONTOON_COMMIT"))).try_get_matches();
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             // Fails only if stdout is closed.
@@ -434,6 +436,21 @@ pub fn parse() -> Result<Cli, ExitCode> {
         .report(),
         _ => Failure::new(usage_error(&error)).report(),
     })
+}
+
+/// Makes every path argument refuse what doesn't look local. The exceptions are only read: options
+/// such as `--tls-key-file`, and the sources of an import, which may be URLs.
+fn with_local_paths(command: clap::Command) -> clap::Command {
+    let checked = |argument: Arg| {
+        let id = argument.get_id().as_str();
+        let is_path = argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
+        if is_path && !id.ends_with("_file") && id != "sources" {
+            argument.value_parser(path::local())
+        } else {
+            argument
+        }
+    };
+    command.mut_args(checked).mut_subcommands(with_local_paths)
 }
 
 /// Whether the unknown flag is `--keep` or `--retention`, and clap has no better suggestion.

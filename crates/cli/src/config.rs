@@ -15,6 +15,7 @@ mod file;
 mod limits;
 mod members;
 mod raw;
+mod secrets;
 
 use std::{
     env,
@@ -201,7 +202,7 @@ mod tests {
         let short = file("0123456789abcde\n");
         let error =
             load(flags(&format!("--data d --secret-file {}", short.path().display())), None).unwrap_err();
-        assert_eq!(error, Failure::new("--secret-file has 15 bytes: the length must be from 16 to 1024"));
+        assert!(error.to_string().ends_with("line 1 has 15 bytes: a secret has from 16 to 1024"), "{error}");
     }
 
     #[test]
@@ -214,7 +215,7 @@ mod tests {
         assert_eq!(cluster.secret, "0123456789abcdef");
         assert_eq!(cluster.other_secrets, ["fedcba9876543210"]);
         assert!(
-            format!("{:?}", load("0123456789abcdef\nshort\n").unwrap_err()).contains("a line of 5 bytes")
+            format!("{:?}", load("0123456789abcdef\nshort\n").unwrap_err()).contains("line 2 has 5 bytes")
         );
     }
 

@@ -157,7 +157,7 @@ fn a_secret_can_be_a_systemd_credential() {
     let message = refusal(
         pontoon(&["serve", "--data", "/nowhere/data"]).env("CREDENTIALS_DIRECTORY", credentials.path()),
     );
-    assert_contains(&message, &["--secret-file has 5 bytes"]);
+    assert_contains(&message, &["--secret-file", "line 1 has 5 bytes"]);
 }
 
 #[test]

@@ -48,6 +48,7 @@ const FEATURES: &[(u32, &str)] = &[
     (3, "ACL SETUSER crawler +bf.add"),
     (3, RECORD_EXPIRED),
     (4, "ACL SETUSER crawler -@timeseries"),
+    (5, "EVAL redis.call('ZADD','places',-1,'m')assert(not(redis.call('GEOHASH','places','m')[1])) 0"),
 ];
 
 const RECORD_EXPIRED: &str = "CONFIG SET db9-bytes-max 1mb db9-record-expired yes";
@@ -80,6 +81,10 @@ impl Deployment {
             cluster.set_program(program);
             cluster.restart(id);
         }
+        Deployment::of(cluster)
+    }
+
+    fn of(cluster: Cluster) -> Deployment {
         cluster.await_leader();
         let proxy = Proxy::start_program(Command::new(old()), &cluster, &[]);
         Deployment { client: proxy.connect(), _proxy: proxy, cluster, seeds: seeds(1).start.. }
@@ -258,6 +263,38 @@ fn a_new_cluster_with_an_old_member_keeps_the_old_level() {
     deployment.assert_not_upgraded();
     deployment.install(3, NEW);
     deployment.assert_not_upgraded();
+}
+
+/// Follows the changelog: the file is corrected in place, without a restart of the old version.
+#[test]
+#[ignore = "testing/upgrade runs it with the previous release"]
+fn a_cluster_with_a_refused_secret_file_upgrades_without_downtime() {
+    const GENERATED: &str = "0123456789abcdef0123456789abcdef";
+    let old = &old();
+    for (refused, corrected) in [
+        (format!("This file is managed by hand\n{GENERATED}\n"), format!("{GENERATED}\n")),
+        ("correct horse battery\n".into(), "# the next line is a secret\ncorrect horse battery\n".into()),
+    ] {
+        let mut cluster = Cluster::stopped(3, 3, &[]);
+        let file = cluster.path("secret");
+        fs::write(&file, refused).unwrap();
+        cluster.set_program(old);
+        cluster.restart_all();
+        let mut deployment = Deployment::of(cluster);
+
+        let cluster = &mut deployment.cluster;
+        cluster.terminate(1);
+        cluster.set_program(NEW);
+        cluster.restart(1);
+        assert!(!cluster.await_end(1).success());
+        cluster.await_log(1, "line 1 isn't a random word");
+        fs::write(&file, corrected).unwrap();
+        cluster.restart(1);
+        cluster.await_caught_up(1);
+        for (id, program) in [(2, NEW), (1, old), (3, NEW), (1, NEW)] {
+            deployment.install(id, program);
+        }
+    }
 }
 
 #[test]

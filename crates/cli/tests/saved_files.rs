@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, File},
+    os::unix::process::CommandExt,
     path::Path,
 };
 
@@ -99,7 +100,7 @@ fn comments_and_blanks_are_no_part_of_a_secret_or_password() {
     let mut put = pontoon(&["put", "k", "v", "--servers", &cluster.address(1)]);
     Ended::of(put.env("PONTOON_PASSWORD", "\u{feff}pass word\r\n")).expect(0, &[]);
 
-    write(directory, "secret", format!("{HEADER}another {SECRET}\n"));
+    write(directory, "secret", format!("{HEADER}another-{SECRET}\n"));
     cluster.join(2);
     assert!(!cluster.await_end(2).success());
     assert!(cluster.log(2).contains("secret"), "{}", cluster.log(2));
@@ -108,6 +109,9 @@ fn comments_and_blanks_are_no_part_of_a_secret_or_password() {
     for (flag, text, reason) in [
         ("--secret-file", HEADER, "only comments"),
         ("--secret-file", "#0123456789abcdef", "only comments"),
+        ("--secret-file", "This file is managed by hand\n0123456789abcdef\n", "line 1 isn't a random word"),
+        ("--secret-file", "0123456789abcdef\n\nDO_NOT_EDIT_THIS_FILE\n", "line 3 is one of several"),
+        ("--password-file", "-----BEGIN PUBLIC KEY-----\nMCowBQ\n-----END PUBLIC KEY-----", "several lines"),
         ("--password-file", HEADER, "only comments"),
         ("--password-file", "Managed by hand\nsesame\n", "several lines"),
         ("--password-file", "s\0e\0s\0a\0m\0e\0", "control characters"),
@@ -116,6 +120,60 @@ fn comments_and_blanks_are_no_part_of_a_secret_or_password() {
         run(&["serve", "--stop-on-stdin-eof", "--data", &data, flag, &file]).expect(1, &[flag, reason]);
     }
     cluster.skip_final_comparison("the server needs a password");
+}
+
+#[test]
+fn no_command_takes_a_mistyped_location_for_a_local_path() {
+    let cluster = Cluster::start(1, &[]);
+    let directory = TempDir::new().unwrap();
+    let run = |line: &str, location: &str| {
+        let words = Vec::from_iter(line.split(' ').map(|word| if word == "{}" { location } else { word }));
+        let mut command = pontoon(&words);
+        Ended::of(command.env("PONTOON_SERVERS", cluster.address(1)).current_dir(directory.path()))
+    };
+    let lines = "archive {} --new-base|archive a --new-base --spool {}|backup {}|backup {} --keep 1|verify {}|history {}|\
+        undo {} --since 1m|restore {} --data a|restore a --data {}|restore a --data b --users-from {}|\
+        export {} --for redis-8.8|import a --spool {}|recover a --data {}|init --data {}|serve --data {}|up --dir {}|\
+        cert db1 --dir {}|secret {}|man {}|proxy --runtime-dir {}";
+    for line in lines.split('|') {
+        for location in ["\"s3://backups/orders\"", "s3:/backups", "nas:backups", "~/a", "$DIR/a"] {
+            run(line, location).expect(1, &["doesn't look like a local path"]);
+        }
+        run(line, "").expect(1, &["empty"]);
+    }
+    run("export {} --for redis-8.8", "s3://backups/dump.rdb").expect(1, &["local path"]);
+    run("backup {}", "file://nas/backups").expect(1, &["s3://BUCKET/NAME or a path"]);
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+    let file = write(directory.path(), "pontoon.toml", "data = '$STATE/pontoon'");
+    run("serve --config {}", &file).expect(1, &["doesn't look like a local path"]);
+
+    for name in ["2026-12-24T03:06:09+02:00.backup", "my copy (1)", "./nas:backups"] {
+        run("backup {}", name).expect(0, &[]);
+        run("verify {}", name).expect(0, &[]);
+    }
+}
+
+#[test]
+fn an_error_points_to_its_cause() {
+    let cluster = Cluster::start(1, &[]);
+    for address in ["redis://127.0.0.1:0", "unix:///tmp/redis.sock", "unix:/tmp/redis.sock", "127.0.0.1:0/0"]
+    {
+        run(&["proxy", "--listen", address]).expect(1, &["HOST:PORT or a socket's path"]);
+    }
+    for line in ["cli --scan -i 1", "cli --tls", "import -a b", "backup --force a"] {
+        let mut renamed = pontoon(&Vec::from_iter(line.split(' ')));
+        let ended = Ended::of(renamed.arg0("pontoon-0.4"));
+        assert!(!ended.expect(1, &[]).stderr.contains("'-- -"), "{}", ended.stderr);
+    }
+    run(&["put", "k", "-x"]).expect(1, &["'-- -x'"]);
+    let directory = &cluster.path("");
+    let empty = write(directory, "empty", "\n");
+    run(&["history", directory.to_str().unwrap(), "--identity-file", &empty]).expect(1, &["it's empty"]);
+
+    let file = write(directory, "commands.aof", "*3\r\n$3\r\nSET\r\n$3\r\na,b\r\n$1\r\nv\r\n");
+    cluster.run(&["import", &file, "--skip", "a*,b*"]).expect(1, &["takes no list"]);
+    let ended = cluster.run(&["import", &file, "--skip", "a*", "--skip", r"*\,b", "--skip", "'b*'"]);
+    assert_eq!(ended.expect(0, &["\"'b*'\" matches no key"]).stderr.matches("matches no key").count(), 1);
 }
 
 #[test]
@@ -157,6 +215,9 @@ fn values_may_be_written_as_other_programs_take_them() {
         assert_eq!(client.call(&["CONFIG", "SET", "db2-bytes-max", size]), Reply::Ok);
         assert_eq!(client.ask("CONFIG GET db[12]-bytes-max"), expected, "{size}");
     }
+
+    assert_eq!(client.ask("CONFIG SET notify-keyspace-events KEAn"), Reply::Ok);
+    assert_eq!(client.ask("CONFIG GET notify-keyspace-events"), array(&["notify-keyspace-events", "AnKE"]));
 
     assert_eq!(client.ask("ACL SETUSER shop on >p@ss ~* +@all"), Reply::Ok);
     let address = cluster.address(1);

@@ -57,7 +57,8 @@ const VALUE_OPTIONS: [&str; 11] = [
 ];
 
 /// Like [`FILE_OPTIONS`], for the places that take a URL.
-const URL_OPTIONS: [&str; 8] = [
+const URL_OPTIONS: [&str; 9] = [
+    "proxy --admin-listen {}",
     "status --servers {}",
     "PONTOON_SERVERS={} get k",
     "PONTOON_SERVERS={} get --help",
@@ -106,10 +107,17 @@ fn no_output_repeats_any_part_of_a_mangled_secret() {
         "redsi://DEAD/?password=MARK",
         "redis:/:MARK@DEAD",
         "MARK@DEAD",
+        "DEAD,password=MARK,ssl=False",
+        "localhost,password=MARK:1",
+        "redis://localhost,password=MARK",
+        "redis+sentinel://DEAD,password=MARK/master",
+        "host=localhost;password=MARK",
     ] {
         let url = url.replace("MARK", MARK).replace("DEAD", &lab.dead);
         URL_OPTIONS.iter().for_each(|line| lab.check(line, &[&url]));
     }
+    lab.check("import {}", &[&format!("localhost -a {MARK}")]);
+    lab.check("proxy --listen {}", &[&format!("redis://:{MARK}@{}", lab.dead)]);
     for line in
         ["backup {}", "verify {}", "restore {} --data new", "history {}", "PONTOON_ARCHIVE={} archive"]
     {

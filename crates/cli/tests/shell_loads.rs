@@ -57,12 +57,24 @@ fn a_load_that_stops_says_which_lines_ran() {
             with_input(&cluster, mode, input).expect(1, &report);
             assert_eq!(client.ask("GET n"), bulk(count), "{mode:?} {input}");
         }
-        for line in ["AUHT sesame", "ACL SETUSER a <sesame", "ACL SETUSER a #sesame", "ACL SETUSER a sesame"]
-        {
+        for line in [
+            "AUHT sesame",
+            "ACL SETUSER a <sesame",
+            "ACL SETUSER a #sesame",
+            "ACL SETUSER a sesame",
+            "user a on >sesame ~* +@all",
+            "REDIS_PASSWORD=sesame",
+            "sesame42",
+            "ACL\u{a0}SETUSER\u{a0}a\u{a0}>sesame",
+            "ACL SETUSER\u{a0}a\u{a0}>sesame",
+            "ACL SETUSER a +@all\u{a0}>sesame",
+            "HELLO 3 AUTH\u{a0}a\u{a0}sesame",
+            "CONFIG SET requirepass\u{a0}sesame 1",
+        ] {
             let each = Vec::from_iter(["each"].into_iter().chain(line.split(' ')));
             let each = Ended::of(pontoon(&each).env("PONTOON_SERVERS", cluster.address(1)));
             for ended in [with_input(&cluster, mode, line), each] {
-                assert!(!ended.expect(1, &["ERR"]).stderr.contains("sesame"), "{}", ended.stderr);
+                assert!(!ended.expect(1, &["ERR"]).text().contains("sesame"), "{}", ended.text());
             }
         }
     }
@@ -162,4 +174,27 @@ fn scan_lists_the_matching_keys_of_every_shard() {
     assert_eq!(scan(&[]).lines().count(), 100);
     assert_eq!(scan(&["-n", "1"]), "");
     Ended::of(&mut cli(&cluster, &["--scan", "--direct"])).expect(1, &["only one shard"]);
+}
+
+#[test]
+fn a_comment_after_a_command_never_becomes_its_arguments() {
+    let cluster = Cluster::start(1, &[]);
+    let mut client = cluster.connect(1);
+    client.ask("SET orders precious");
+    for mode in [&[][..], &["--pipe"]] {
+        for line in [
+            "DEL a  # not orders",
+            "DEL 'a'\t#not orders",
+            "DEL a ## orders",
+            "DEL # orders",
+            "RPUSH l a #todo",
+        ] {
+            with_input(&cluster, mode, line).expect(1, &["line 1: not executed", "comment"]);
+        }
+    }
+    assert_eq!(client.ask("EXISTS orders l"), Reply::Integer(1));
+    let arguments = "SET a #\nSET a #fff GET\nSET a 'b # c'\nSET a b#c\nRPUSH #l #a '#' \"#b\" #a1b2c3\n\
+        HSET h a 1 tag #rust\nSORT #l ALPHA GET # GET #\n";
+    with_input(&cluster, &[], arguments).expect(0, &[]);
+    assert_eq!(client.ask("LLEN #l"), Reply::Integer(4));
 }

@@ -7,7 +7,10 @@ mod source;
 
 use std::{ffi::OsString, path::PathBuf};
 
-use clap::{Args, ValueEnum};
+use clap::{
+    Args, ValueEnum,
+    builder::{OsStringValueParser, TypedValueParser},
+};
 use pontoon_cli_support::args::{ClientArgs, list_item};
 
 pub(crate) use self::loss::Losses;
@@ -37,7 +40,7 @@ pub struct CopyArgs {
     #[arg(value_name = "URL")]
     pub url: String,
     /// Copy the keys that match a pattern such as 'user:*'. May be repeated
-    #[arg(long = "match", value_name = "PATTERN", required = true)]
+    #[arg(long = "match", value_name = "PATTERN", required = true, value_parser = pattern())]
     pub patterns: Vec<OsString>,
     /// Copy only from these databases [default: all]
     #[arg(long, value_name = "N,...", value_delimiter = ',', value_parser = list_item::<u64>)]
@@ -72,7 +75,7 @@ pub struct CompareArgs {
     #[arg(value_name = "URL")]
     pub url: String,
     /// Ignore keys that match a pattern such as 'cache:*'. May be repeated
-    #[arg(long, value_name = "PATTERN")]
+    #[arg(long, value_name = "PATTERN", value_parser = pattern())]
     pub skip: Vec<OsString>,
     /// Ignore the source's keys of types that Pontoon doesn't support, such as time series
     #[arg(long)]
@@ -136,4 +139,13 @@ pub enum ExportTarget {
     /// Valkey 9.1: drops XNACK release state and idempotent ids
     #[value(name = "valkey-9")]
     Valkey9,
+}
+
+/// Parses a glob pattern. Other options take lists, but keys may have commas, so only a comma after
+/// a wildcard is taken for a mistake.
+fn pattern() -> impl TypedValueParser<Value = OsString> {
+    OsStringValueParser::new().try_map(|pattern| match pattern.to_string_lossy().contains("*,") {
+        true => Err(r"this option takes no list: repeat it for each pattern, or write \, to match a comma"),
+        false => Ok(pattern),
+    })
 }

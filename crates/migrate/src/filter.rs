@@ -1,9 +1,15 @@
 //! Excludes keys and databases from an import or comparison, and renumbers databases.
 
-use std::{collections::BTreeMap, ffi::OsString, fmt, os::unix::ffi::OsStrExt};
+use std::{
+    collections::BTreeMap,
+    ffi::OsString,
+    fmt,
+    os::unix::ffi::OsStrExt,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use indicatif::HumanCount;
-use pontoon_cli_support::terminal::failure::Failure;
+use pontoon_cli_support::terminal::{failure::Failure, output::print_warning};
 use pontoon_kv::{glob, rdb::CRC64};
 
 use crate::args::Mapping;
@@ -11,6 +17,8 @@ use crate::args::Mapping;
 #[derive(Debug, Default)]
 pub(crate) struct Filter {
     patterns: Vec<Vec<u8>>,
+    /// Whether each pattern has matched a key so far.
+    used: Vec<AtomicBool>,
     /// The databases to include. An empty list includes all of them.
     databases: Vec<Mapping>,
     /// Whether to leave out the values of types that Pontoon lacks, instead of refusing them.
@@ -35,8 +43,9 @@ impl Filter {
         if databases.iter().any(|one| databases.iter().any(|other| collide(one, other))) {
             return Err(Failure::new("--databases names a database twice: give each source its own target"));
         }
+        let used = patterns.iter().map(|_| AtomicBool::new(false)).collect();
         let patterns = patterns.iter().map(|pattern| pattern.as_bytes().to_vec()).collect();
-        Ok(Filter { patterns, databases: databases.to_vec(), skips_unsupported, skips_functions })
+        Ok(Filter { patterns, used, databases: databases.to_vec(), skips_unsupported, skips_functions })
     }
 
     pub(crate) fn skips_database(&self, database: u64) -> bool {
@@ -66,7 +75,27 @@ impl Filter {
     }
 
     pub(crate) fn skips(&self, database: u64, key: &[u8]) -> bool {
-        self.skips_database(database) || self.patterns.iter().any(|pattern| glob::matches(pattern, key))
+        if self.skips_database(database) {
+            return true;
+        }
+        let matching =
+            self.patterns.iter().zip(&self.used).filter(|(pattern, _)| glob::matches(pattern, key));
+        let mut is_skipped = false;
+        for (_, used) in matching {
+            used.store(true, Relaxed);
+            is_skipped = true;
+        }
+        is_skipped
+    }
+
+    /// Names the patterns that have matched no key. They may be mistyped, or meant for later keys.
+    pub(crate) fn warn_of_unused_patterns(&self) {
+        for (pattern, _) in self.patterns.iter().zip(&self.used).filter(|(_, used)| !used.load(Relaxed)) {
+            print_warning(format_args!(
+                "--skip {:?} matches no key: give each pattern its own --skip, and check its spelling",
+                String::from_utf8_lossy(pattern)
+            ));
+        }
     }
 
     pub(crate) fn has_patterns(&self) -> bool {

@@ -85,7 +85,8 @@ pub(crate) fn replication_offset(status: &Status) -> Option<u64> {
 /// Whether a source may have a password, so it must not be reported or recorded as a file name.
 fn is_mistyped_url(source: &Path) -> bool {
     let text = source.to_string_lossy();
-    !Source::is_url(&text) && (text.contains('@') || text.contains(":/")) && !source.exists()
+    let is_file_name = text.chars().all(|letter| letter.is_alphanumeric() || "/._-*".contains(letter));
+    !is_file_name && !Source::is_url(&text) && !source.exists()
 }
 
 /// Checks, starts, resumes, finishes or aborts an import, as selected by `args`.
@@ -273,6 +274,10 @@ fn import_files(
     let string_bytes_max = plan.map_or(Limits::LARGEST.value_bytes_max, |plan| plan.string_bytes_max);
     let pins = (shards.clusters.len() > 1).then(|| shards.clusters[0].shard.pins);
     let checked = check::run(&files::list(paths)?, filter, &limits, string_bytes_max, on_failure, pins)?;
+    // A scan has applied the filter already.
+    if !args.scan {
+        filter.warn_of_unused_patterns();
+    }
     let id = match args.scan {
         true => ImportId::Scan { filter_fingerprint: filter.fingerprint(), fingerprint: checked.fingerprint },
         false => ImportId::Files { fingerprint: checked.fingerprint },

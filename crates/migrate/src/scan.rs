@@ -146,6 +146,7 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     if !unsupported.is_empty() {
         progress.println(&format!("warning: {unsupported}"));
     }
+    filter.warn_of_unused_patterns();
     let doubt = match Evidence::read(&mut scanner.reader, filter)?.shows_writes_since(&before) {
         Some(false) => None,
         Some(true) => Some("may have received writes during the scan, so the copy may be incomplete"),

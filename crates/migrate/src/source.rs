@@ -17,7 +17,7 @@ use pontoon_cli_support::{
         connection::{Connection, ConnectionError, Remote},
     },
     terminal::failure::Failure,
-    url::{Url, UrlError},
+    url::{Url, UrlError, is_host},
 };
 use pontoon_net::{
     Reloaded,
@@ -79,10 +79,13 @@ impl Source {
         let malformed =
             || Failure::new("the source isn't a Sentinel URL: use redis+sentinel://HOST:PORT,.../MASTER");
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
-        let is_name = |name: &str| !name.is_empty() && !name.contains(['/', '?']);
+        let is_name = |name: &str| !name.is_empty() && !name.contains(['/', '?', '=']);
         let (hosts, master_name) =
             rest.split_once('/').filter(|(_, name)| is_name(name)).ok_or_else(malformed)?;
-        let address = |host| Some(Address::parse_with_default_port(host, SENTINEL_PORT_DEFAULT)?.to_string());
+        let address = |host| {
+            let address = Address::parse_with_default_port(host, SENTINEL_PORT_DEFAULT)?;
+            is_host(address.host).then(|| address.to_string())
+        };
         let addresses: Vec<_> = hosts.split(',').map(address).collect::<Option<_>>().ok_or_else(malformed)?;
         // The URL's login is the master's.
         let Source { access, .. } = Source::of_server(&format!("{scheme}://{login}@{}", addresses[0]), args)?;

@@ -1,13 +1,19 @@
 //! The options of `pontoon proxy`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use clap::Args;
 use pontoon_cli_support::{
     args::ClientArgs,
+    path::check_local,
     terminal::units::{ByteSize, HumanDuration},
+    url::is_host,
 };
 use pontoon_proxy::Settings;
+use pontoon_resp::Address;
 
 use super::log::LogArgs;
 
@@ -32,7 +38,8 @@ pub struct ProxyArgs {
         long,
         value_name = "HOST:PORT|PATH",
         env = "PONTOON_PROXY_LISTEN",
-        default_value = "127.0.0.1:6379"
+        default_value = "127.0.0.1:6379",
+        value_parser = address_or_path
     )]
     pub listen: String,
     /// Permissions of the Unix socket in --listen, in octal. Clients need write permission
@@ -90,7 +97,7 @@ pub struct ProxyArgs {
     #[arg(long, hide = true, env = "PONTOON_PROXY_FORCE_AUTO_PIPELINING")]
     pub force_auto_pipelining: bool,
     /// HTTP address for /metrics, /livez and /readyz
-    #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN")]
+    #[arg(long, value_name = "HOST:PORT", env = "PONTOON_PROXY_ADMIN_LISTEN", value_parser = address)]
     pub admin_listen: Option<String>,
     /// Maximum number of client connections
     #[arg(long, value_name = "N", env = "PONTOON_PROXY_CONNECTIONS_MAX", default_value_t = Settings::CONNECTIONS_MAX)]
@@ -109,6 +116,21 @@ pub struct ProxyArgs {
     /// Stop when stdin closes, so that the proxy doesn't outlive its parent process
     #[arg(long, hide = true)]
     pub stop_on_stdin_eof: bool,
+}
+
+fn address(text: &str) -> Result<String, &'static str> {
+    Address::parse(text)
+        .filter(|address| is_host(address.host))
+        .map(|_| text.to_string())
+        .ok_or("use HOST:PORT, such as 127.0.0.1:9121")
+}
+
+/// As for the listener, only a text with a slash is a path.
+fn address_or_path(text: &str) -> Result<String, &'static str> {
+    let is_valid = !text.contains('/') || check_local(Path::new(text)).is_ok();
+    is_valid.then(|| text.to_string()).ok_or(
+        "use HOST:PORT or a socket's path, such as 127.0.0.1:6379 or /run/shop/redis.sock, and not a URL",
+    )
 }
 
 fn file_mode(text: &str) -> Result<u32, &'static str> {

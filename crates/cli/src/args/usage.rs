@@ -8,6 +8,9 @@ use pontoon_kv::Setting;
 /// Parts of the names of arguments that may get a key or a password, if only by mistake.
 const SECRET_NAMES: [&str; 4] = ["FILE", "KEY", "URL", "--servers"];
 
+/// The commands that take keys and values, which may start with a dash.
+const COMMANDS_WITH_VALUES: [&str; 6] = ["put", "append", "get", "del", "each", "config"];
+
 /// Maximum length of an unknown flag that is repeated. A longer one may be a secret.
 const FLAG_BYTES_MAX: usize = 32;
 
@@ -15,8 +18,12 @@ const FLAG_BYTES_MAX: usize = 32;
 pub fn usage_error(error: &clap::Error) -> String {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let argument = context(ContextKind::InvalidArg);
+    let value = context(ContextKind::InvalidValue);
+    let may_be_secret = SECRET_NAMES.iter().any(|name| argument.contains(name))
+        || value.contains(['@', '='])
+        || value.contains(":/");
     let line = match error.kind() {
-        ErrorKind::ValueValidation if SECRET_NAMES.iter().any(|name| argument.contains(name)) => {
+        ErrorKind::ValueValidation if may_be_secret => {
             let reason = error.source().map(ToString::to_string).unwrap_or_default();
             format!("invalid value for '{argument}': {reason}")
         }
@@ -33,12 +40,16 @@ pub fn usage_error(error: &clap::Error) -> String {
             {
                 return format!("unknown flag {argument}: {advice}");
             }
-            // clap would suggest sending a flag of `redis-cli` as a command.
-            let is_shell = context(ContextKind::Usage).contains("pontoon cli");
-            if is_shell && error.get(ContextKind::SuggestedArg).is_none() {
+            let usage = context(ContextKind::Usage);
+            let is_in = |command: &str| usage.contains(&format!("pontoon {command} "));
+            let line = one_line(error);
+            if is_in("cli") && error.get(ContextKind::SuggestedArg).is_none() {
                 format!("`pontoon cli` has no flag {argument}")
+            } else if COMMANDS_WITH_VALUES.into_iter().any(is_in) {
+                line
             } else {
-                one_line(error)
+                // clap would suggest passing the flag as a file name, or sending it as a command.
+                line.split("; to pass ").next().unwrap_or_default().to_string()
             }
         }
         _ => one_line(error),

@@ -10,6 +10,7 @@ use std::{
 
 use pontoon_cli_support::{
     login,
+    path::check_local,
     terminal::units::{ByteSize, HumanDuration},
 };
 use pontoon_kv::{MemberPurpose, NodeId};
@@ -21,14 +22,10 @@ use pontoon_resp::{
 use pontoon_server::{ClusterSettings, Settings, TlsFiles};
 use pontoon_wire::handshake::Build;
 
-use super::{RawSettings, members};
+use super::{RawSettings, members, secrets};
 
-/// Minimum length of a secret. Shorter secrets could be guessed: if a member connects to an
-/// attacker, for example at an outdated address, the attacker gets a MAC to test guesses against
-/// offline.
-const SECRET_BYTES_MIN: usize = 16;
-/// Maximum length of the password, and of all secrets together. A longer file is the wrong one.
-const SECRET_BYTES_MAX: usize = 1024;
+/// Maximum length of the password. A longer file is the wrong one.
+const PASSWORD_BYTES_MAX: usize = 1024;
 
 /// Applies the defaults and validates all settings, without changing the data directory or opening
 /// a port.
@@ -42,9 +39,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
         .clone()
         .filter(|path| !path.as_os_str().is_empty())
         .ok_or("no data directory given: set --data DIR")?;
-    if data.starts_with("~") {
-        return Err("only a shell expands the ~ in the data directory: use its full path".to_string());
-    }
+    check_local(&data).map_err(|reason| format!("cannot use the data directory, because {reason}"))?;
     let defaults = defaults(&raw, data.clone())?;
     let listen = address("--listen", raw.listen.clone().unwrap_or(defaults.listen), true)?;
     let (node, initial_members, peer_listen) = initial_members(&raw, defaults.peer_listen)?;
@@ -78,8 +73,7 @@ pub fn check(raw: RawSettings) -> Result<Settings, String> {
     let shard = shard(&raw)?;
     let purpose = purpose(&raw)?;
     let (heartbeat_ticks, election_ticks) = ticks(&raw, defaults.heartbeat_ticks, defaults.election_ticks)?;
-    let secrets = cluster_secrets(&raw, &initial_members, &peer_listen, password.is_some())?;
-    let mut secrets = secrets.lines().map(str::to_string);
+    let mut secrets = cluster_secrets(&raw, &initial_members, &peer_listen, password.is_some())?.into_iter();
     Ok(Settings {
         node,
         cluster: ClusterSettings {
@@ -277,32 +271,22 @@ fn shard(raw: &RawSettings) -> Result<Option<ShardId>, String> {
     Ok(raw.shard.map(first_slot).transpose()?.map(ShardId))
 }
 
-/// Returns the cluster's secrets, one per line. Without a secret, anyone who can reach a member
-/// could join the cluster and read all data. So a secret is required, unless all members are on
-/// loopback addresses and clients need no password.
+/// Returns the cluster's secrets. Without a secret, anyone who can reach a member could join the
+/// cluster and read all data. So a secret is required, unless all members are on loopback addresses
+/// and clients need no password.
 fn cluster_secrets(
     raw: &RawSettings,
     members: &BTreeMap<NodeId, String>,
     peer_listen: &str,
     has_password: bool,
-) -> Result<String, String> {
-    let given =
-        secret("secret", raw.secret.clone(), raw.secret_file.as_deref(), login::secrets, SECRET_BYTES_MIN)?;
-    if let Some(line) =
-        given.iter().flat_map(|given| given.lines()).find(|line| line.len() < SECRET_BYTES_MIN)
-    {
-        return Err(format!(
-            "--secret-file has a line of {} bytes: each line is a secret and must be at least \
-             {SECRET_BYTES_MIN} bytes long",
-            line.len()
-        ));
-    }
+) -> Result<Vec<String>, String> {
+    let given = secret("secret", raw.secret.as_deref(), raw.secret_file.as_deref(), secrets::parse)?;
     match (given, exposed(members, peer_listen)) {
         (Some(given), _) => Ok(given),
-        (None, None) if !has_password => Ok(String::new()),
+        (None, None) if !has_password => Ok(Vec::new()),
         // Nobody else knows a random secret, so nobody can join.
         (None, None) if members.len() == 1 && raw.join.is_none() && raw.peers.is_none() => {
-            Ok(login::random_hex::<32>())
+            Ok(vec![login::random_hex::<32>()])
         }
         (None, None) => {
             Err("without a secret, any local user could join the cluster and bypass the password: set \
@@ -325,32 +309,30 @@ fn password(raw: &RawSettings) -> Result<Option<Reloaded<String>>, String> {
     }
     let files = Vec::from_iter(file.clone());
     let load = move |_| {
-        secret("password", given.clone(), file.as_deref(), login::password, 1).map(Option::unwrap_or_default)
+        let password = secret("password", given.as_deref(), file.as_deref(), login::password)?;
+        let setting = if file.is_some() { "--password-file" } else { "the password" };
+        text(setting, password.unwrap_or_default(), 1..=PASSWORD_BYTES_MAX)
     };
     Reloaded::follow("password", files, load).map(Some)
 }
 
 /// Returns the password or secret `name`: either `given` or the contents of `file`.
-fn secret(
+fn secret<T>(
     name: &str,
-    given: Option<String>,
+    given: Option<&str>,
     file: Option<&Path>,
-    parse: fn(&str) -> Result<String, &'static str>,
-    bytes_min: usize,
-) -> Result<Option<String>, String> {
-    let length = bytes_min..=SECRET_BYTES_MAX;
+    parse: fn(&str) -> Result<T, String>,
+) -> Result<Option<T>, String> {
     match (given, file) {
         (Some(_), Some(_)) => Err(format!(
             "{name} (or PONTOON_{}) and --{name}-file are both set: remove one of them",
             name.to_uppercase()
         )),
         (Some(given), None) => {
-            let given = parse(&given).map_err(|reason| format!("cannot use the {name}: {reason}"))?;
-            text(&format!("the {name}"), given, length).map(Some)
+            parse(given).map(Some).map_err(|reason| format!("cannot use the {name}: {reason}"))
         }
         (None, Some(path)) => {
-            let read = login::read(path, parse).map_err(|error| format!("--{name}-file: {error}"))?;
-            text(&format!("--{name}-file"), read, length).map(Some)
+            login::read(path, parse).map(Some).map_err(|error| format!("--{name}-file: {error}"))
         }
         (None, None) => Ok(None),
     }

@@ -169,8 +169,8 @@ settings! {
         /// File containing the shared secret (at least 16 characters) that members use to
         /// authenticate each other. Required if other machines can reach a member, or if clients
         /// need a password. A single server on a loopback address may have a password without a
-        /// secret, but then no other server can join it. Every line of the file, except for
-        /// comments, is accepted as a secret, so you can rotate secrets without downtime.
+        /// secret, but then no other server can join it. Create the file with `pontoon secret`. It
+        /// may have up to three such secrets, so you can rotate them without downtime.
         /// Alternatively, put the secret itself in `PONTOON_SECRET` or the configuration key
         /// `secret`.
         secret_file: Option<PathBuf> { value_name = "FILE" } = "the systemd credential `secret`";

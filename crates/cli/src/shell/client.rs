@@ -270,7 +270,9 @@ impl Client {
     fn print(&mut self, words: &[Bytes], reply: &Reply) -> Result<(), Failure> {
         let Err(cause) = self.output.write_all(&self.format.render(words, reply)) else { return Ok(()) };
         let outcome = match error_of(words, reply) {
-            Some(error) => format!("the command got the error \"{}\"", printable(error.as_bytes())),
+            Some(error) => {
+                format!("the command got the error \"{}\"", printable(without_secrets(error).as_bytes()))
+            }
             None if self.context.is_in_transaction() => {
                 return Err(Failure::new(format_args!(
                     "the transaction was not executed: cannot write to stdout: {cause}"

@@ -1,7 +1,8 @@
-//! Formats replies as `redis-cli` 8.8 does.
+//! Formats replies as `redis-cli` 8.8 does, except that errors repeat no possible password.
 
 use bytes::Bytes;
 use pontoon_admin::is_invisible;
+use pontoon_cli_support::login::without_secrets;
 use pontoon_resp::{Reply, format_double};
 
 use super::context::is_command;
@@ -75,7 +76,7 @@ fn write_raw(reply: &Reply, out: &mut Vec<u8>) {
     match reply {
         Reply::Ok => out.extend(b"OK"),
         Reply::Status(text) | Reply::BigNumber(text) => out.extend(text.bytes()),
-        Reply::Error(text) => out.extend(format!("{text}\n").bytes()),
+        Reply::Error(text) => out.extend(format!("{}\n", without_secrets(text)).bytes()),
         Reply::Integer(number) => out.extend(number.to_string().bytes()),
         Reply::Double(number) => out.extend(format_double((*number).into()).bytes()),
         Reply::Boolean(value) => out.extend(format!("({value})").bytes()),
@@ -107,7 +108,7 @@ fn write_raw(reply: &Reply, out: &mut Vec<u8>) {
 fn write_formatted(reply: &Reply, indent: usize, out: &mut Vec<u8>) {
     match reply {
         Reply::Nil => out.extend(b"(nil)"),
-        Reply::Error(text) => out.extend(format!("(error) {text}").bytes()),
+        Reply::Error(text) => out.extend(format!("(error) {}", without_secrets(text)).bytes()),
         Reply::Integer(number) => out.extend(format!("(integer) {number}").bytes()),
         Reply::Double(number) => out.extend(format!("(double) {}", format_double((*number).into())).bytes()),
         Reply::Bytes(bytes) => write_quoted(bytes, out),

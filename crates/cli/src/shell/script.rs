@@ -13,7 +13,7 @@ use pontoon_kv::limits::COMMAND_PARTS_MAX;
 use pontoon_net::input;
 use pontoon_resp::{Parsed, RequestLimits, RequestParser, split_line};
 
-use super::context::is_command;
+use super::{context::is_command, syntax::Syntax};
 use crate::{commands::client::request_bytes_max, process::threads};
 
 const READ_BYTES: usize = 64 << 10;
@@ -88,7 +88,32 @@ pub fn parse_line(line: &Bytes) -> Result<Vec<Bytes>, &'static str> {
     if words.len() > WORDS_MAX {
         return Err("the line exceeds the limit of 1,048,576 words: split the command");
     }
+    // A word without quotes is a slice of the line.
+    let is_bare = |word: &Bytes| line.as_ptr_range().contains(&word.as_ptr());
+    if (1..words.len())
+        .any(|at| words[at].starts_with(b"#") && is_bare(&words[at]) && may_start_comment(&words, at))
+    {
+        return Err(
+            "a comment must be on its own line: move it, or put an argument that starts with # in quotes",
+        );
+    }
     Ok(words)
+}
+
+/// Whether the word at this index, which starts with `#`, could be meant as the start of a comment.
+/// Running it as an argument might then delete other keys, and dropping it might change a value.
+fn may_start_comment(words: &[Bytes], at: usize) -> bool {
+    let is_last = at + 1 == words.len();
+    let rest = &words[at][1..];
+    if rest.iter().all(|byte| *byte == b'#') {
+        let sorts = is_command(words, "sort") || is_command(words, "sort_ro");
+        let is_pattern = sorts && words[at - 1].eq_ignore_ascii_case(b"get");
+        return !is_pattern && (!is_last || Syntax::is_complete(&words[..at]));
+    }
+    let is_color = matches!(rest.len(), 6 | 8) && rest.iter().all(u8::is_ascii_hexdigit);
+    // The server refuses an invalid password hash, and one word too many after pairs.
+    let is_checked = is_command(words, "acl|setuser") || is_last && Syntax::ends_in_groups(words);
+    !is_color && !is_checked && Syntax::is_complete(&words[..at])
 }
 
 pub fn is_exit(words: &[Bytes]) -> bool {

@@ -47,6 +47,16 @@ impl Syntax {
         })
     }
 
+    /// Whether these words are enough for their command.
+    pub fn is_complete(words: &[Bytes]) -> bool {
+        find(words).is_some_and(|spec| spec.check_arity(words.len() - 1).is_ok())
+    }
+
+    /// Whether the command ends in repeated groups of arguments, such as fields and their values.
+    pub fn ends_in_groups(words: &[Bytes]) -> bool {
+        find(words).is_some_and(|spec| spec.arguments.ends_with(">}..."))
+    }
+
     /// Whether the command's arguments include another command, as those of `ACL DRYRUN` do.
     pub fn wraps_command(words: &[Bytes]) -> bool {
         find(words).is_some_and(|spec| spec.arguments.contains("<command>"))

@@ -5,7 +5,7 @@ use std::{ffi::OsString, path::PathBuf};
 use clap::Args;
 use pontoon_cli_support::args::{CallArgs, list_item};
 
-use super::{Loss, Mapping, SourceArgs};
+use super::{Loss, Mapping, SourceArgs, pattern};
 
 /// Options for `pontoon import`.
 #[derive(Debug, Args)]
@@ -32,7 +32,7 @@ pub struct ImportArgs {
     #[arg(long, conflicts_with = "end")]
     pub check: bool,
     /// Exclude keys that match a pattern such as 'cache:*'. May be repeated
-    #[arg(long, value_name = "PATTERN", conflicts_with = "end")]
+    #[arg(long, value_name = "PATTERN", conflicts_with = "end", value_parser = pattern())]
     pub skip: Vec<OsString>,
     /// Exclude and report the keys of types that Pontoon doesn't support, such as time series
     #[arg(long, conflicts_with = "end")]

@@ -121,6 +121,7 @@ fn follow_stream(
                         OnFailure::Stop,
                         None,
                     )
+                    .inspect(|_| filter.warn_of_unused_patterns())
                 })
                 .transpose()?;
             if let Some(checked) = &checked {
