@@ -1,5 +1,5 @@
-//! The shape of a local path. Commands create missing directories, so a mistyped URL, a variable that
-//! nobody has expanded or a quote that nobody has removed would otherwise become one.
+//! The shape of a local path. Commands create missing directories, so a mistyped URL, a variable
+//! that nobody has expanded or a quote that nobody has removed would otherwise become one.
 
 use std::{
     net::Ipv4Addr,

@@ -90,8 +90,8 @@ impl Url {
     }
 }
 
-/// Whether a text has the shape of a host name or an IP address. Connection errors name the host, so
-/// it mustn't be the rest of a connection string, with its password.
+/// Whether a text has the shape of a host name or an IP address. Connection errors name the host,
+/// so it mustn't be the rest of a connection string, with its password.
 pub fn is_host(text: &str) -> bool {
     text.chars().all(|letter| letter.is_alphanumeric() || "._-:%".contains(letter))
 }

@@ -5,8 +5,8 @@ use pontoon_cli_support::terminal::units::HumanDuration;
 
 use super::now_ms;
 
-/// The layouts of ISO 8601, of systemd, of mail and HTTP, and of `date`. Each has an offset, because
-/// a time without one might be intended as local time.
+/// The layouts of ISO 8601, of systemd, of mail and HTTP, and of `date`. Each has an offset,
+/// because a time without one might be intended as local time.
 const LAYOUTS: [&str; 11] = [
     "%FT%T%.f %#z",
     "%F %T%.f %#z",

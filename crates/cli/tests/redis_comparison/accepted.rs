@@ -153,8 +153,8 @@ impl Difference<'_> {
         })
     }
 
-    /// Whether one of the given commands shows a mistake of Redis that Pontoon doesn't make. `script`
-    /// gets the command in `ARGV` and the data from before it, and returns whether it's mistaken.
+    /// Whether one of the given commands shows a mistake of Redis that Pontoon doesn't make.
+    /// `script` gets the command in `ARGV` and the data from before it, and returns 1 if it does.
     fn corrects(&self, is_wanted: fn(&Words) -> bool, script: &'static str) -> bool {
         self.find(is_wanted).into_iter().any(|(before, call)| {
             let request = [vec!["EVAL".into(), script.into(), "0".into()], call].concat();
