@@ -49,8 +49,8 @@ pub use self::{
     problem::{Cause, Diagnosis, Problem},
     slow::{SlowReport, SlowRequest},
     status::{
-        Archiver, Consistency, CrossSlot, DatabaseStatus, Eviction, ExpiryStream, Member, MemberRole, Proxy,
-        Role, Schedule, ServerStatus, Split, SplitPhase, Upgrade,
+        Archiver, Consistency, CrossSlot, DatabaseStatus, Eviction, ExpiryStream, Member, MemberRole,
+        OtherShard, Proxy, Role, Schedule, ServerStatus, Split, SplitPhase, Upgrade,
     },
 };
 

@@ -156,6 +156,8 @@ pub enum Cause {
     OldBackup,
     /// A server from before a recovery, a promotion or a restore is running again.
     OldCluster,
+    /// A later recovery or restore has replaced the server that answered.
+    Superseded,
     /// The archive lacks recent writes.
     LateArchive,
     /// The archive has a gap or a corrupt object.
@@ -219,6 +221,7 @@ impl Problem {
                 self.cause,
                 NoLeader
                     | NoQuorum
+                    | Superseded
                     | Silent
                     | Replaced
                     | CutOff

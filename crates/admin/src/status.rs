@@ -79,6 +79,16 @@ pub struct ServerStatus {
     /// Whether the shard was restored and is refusing clients until it gets the current cluster
     /// metadata.
     pub is_rejoining: bool,
+    /// The rank of the shard's latest recovery or restore, which is normally its Unix time in
+    /// milliseconds, or 0 if it has had none.
+    #[serde(default)]
+    pub generation: u64,
+    /// Whether the server is out of service, because a later generation has replaced its shard.
+    #[serde(default)]
+    pub is_superseded: bool,
+    /// This shard's records of the other shards, in slot order.
+    #[serde(default)]
+    pub other_shards: Vec<OtherShard>,
     /// Whether the feature level can be raised.
     pub upgrade: Upgrade,
     /// The split of this shard that is in progress.
@@ -98,6 +108,17 @@ pub struct ServerStatus {
     /// Whether the request came through a proxy, in which case the address that the client used
     /// isn't this server's.
     pub is_proxied: bool,
+}
+
+/// How recent a shard's record of another shard is. Only a later record replaces it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OtherShard {
+    /// The other shard's first slot.
+    pub shard: u16,
+    /// The other shard's generation. Always 0 below feature level 5.
+    pub generation: u64,
+    /// The entry in the other shard's log as of which the record was current.
+    pub index: u64,
 }
 
 /// The findings of the check with which a shard's members compare their data.

@@ -71,6 +71,7 @@ mod split;
 mod standby;
 mod subscriber_counts;
 mod subscriber_restarts;
+mod succession;
 mod support;
 mod teardown;
 mod timed;

@@ -3,6 +3,7 @@
 
 #![expect(clippy::print_stdout, reason = "the digests are the result of `testing/upgrade`")]
 
+mod recoveries;
 mod tools;
 
 use std::{env, fs, ops::RangeFrom, process::Command, sync::LazyLock, thread};

@@ -68,12 +68,16 @@ fn a_standby_stays_out_of_the_way_until_it_is_promoted() {
     assert_refused(&mut cluster, 1, &flags, "didn't join as a standby");
     recover().expect(0, &[]);
     assert_refused(&mut cluster, 2, &flags, "remove --standby and --join");
+    // Without the secret, the old server can't authenticate its successor.
+    let old_secret = fs::read(cluster.path("secret")).unwrap();
+    fs::write(cluster.path("secret"), "fedcba9876543210").unwrap();
     cluster.spawn(2, &[]);
     cluster.await_leader();
     assert_eq!(cluster.connect(2).call(&["GET", "key"]), bulk("value"));
 
     let warns = |cluster: &Cluster| cluster.run_at(2, &["doctor", "--json"]).stdout.contains("old-cluster");
     assert!(!warns(&cluster));
+    fs::write(cluster.path("secret"), old_secret).unwrap();
     cluster.restart(1);
     cluster.wait_until("the doctor reports that the old cluster is back", || warns(&cluster));
 }

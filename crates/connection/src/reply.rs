@@ -122,6 +122,10 @@ pub fn outage(cause: Outage) -> &'static str {
         Outage::Outvoted => {
             "this server's data differs from a quorum's; use another server, and run `pontoon mismatch`"
         }
+        Outage::Superseded => {
+            "a later recovery or restore has superseded this server; use the new servers, and see \
+             docs/operations/recover.md"
+        }
         Outage::DiskFull => "this server's disk is full; use another server, and add disk space",
     }
 }
@@ -298,6 +302,7 @@ mod tests {
         NotExecuted::OutOfService(Outage::Removed),
         NotExecuted::OutOfService(Outage::DiskFull),
         NotExecuted::OutOfService(Outage::Outvoted),
+        NotExecuted::OutOfService(Outage::Superseded),
     ];
 
     #[test]

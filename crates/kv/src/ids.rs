@@ -34,6 +34,14 @@ number! {
     Term
 }
 number! {
+    /// The rank of a shard's latest recovery or restore, or 0 if it has had none. The higher
+    /// generation supersedes the lower.
+    ///
+    /// A generation is normally the Unix time of the recovery in milliseconds. Nothing in the data
+    /// could rank two recoveries that start from different copies.
+    Generation
+}
+number! {
     /// Id of a session: 63 bits that never repeat and can't be guessed
     /// ([`crate::machine::session`]).
     SessionId

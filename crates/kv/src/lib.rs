@@ -91,14 +91,17 @@ pub use exec::{
     key_counts::{Keyspace, keyspaces},
     read::{ReadContext, Unanswered, read, read_record, read_record_counting, sole_key},
 };
-pub use ids::{ClusterId, ClusterTime, Database, DirectoryId, GroupId, Index, NodeId, Seq, SessionId, Term};
+pub use ids::{
+    ClusterId, ClusterTime, Database, DirectoryId, Generation, GroupId, Index, NodeId, Seq, SessionId, Term,
+};
 pub use machine::{
-    AdminState, BATCH_BYTES_MAX, Machine,
+    AdminState, BATCH_BYTES_MAX, Machine, RecoveryTime,
     applying::{ApplyCursor, ProposalId, applying},
     archive::{ArchiveRecord, Entries},
     consistency,
     evictor::{Evictor, Sweep},
     guard::Guard,
+    lineage::Lineage,
     members::{Addresses, MEMBERS_MAX, Member, MemberPurpose, Members, Replacement},
     members_after,
     metadata::{Metadata, MetadataVersion},

@@ -7,6 +7,7 @@ pub mod consistency;
 mod entry_applier;
 pub(crate) mod evictor;
 pub(crate) mod guard;
+pub(crate) mod lineage;
 pub(crate) mod members;
 pub(crate) mod metadata;
 pub(crate) mod migration;
@@ -31,7 +32,7 @@ use pontoon_resp::cluster::Moved;
 pub(crate) use self::entry_applier::{EntryApplier, execute};
 pub use self::{
     admin_state::AdminState,
-    new_cluster::{members_after, shard_of},
+    new_cluster::{RecoveryTime, members_after, shard_of},
 };
 use self::{
     entry_applier::Room,

@@ -171,6 +171,10 @@ pub enum Mutant {
     EmptyDiskAccepted,
     /// Members accept messages of servers that were removed.
     RemovedMemberHeard,
+    /// Gossip trusts any server that knows a leader, even if a recovery has superseded it.
+    GossipGoesBack,
+    /// Servers tell proxies and Clerks no generations.
+    GenerationsHidden,
 }
 
 #[cfg(not(feature = "mutants"))]

@@ -86,13 +86,16 @@ fn proposals() -> Vec<Proposal> {
         propose(Change::RaiseLevel { level: FeatureLevel(300) }),
         propose(Change::Remove { node: NodeId(1) }),
         propose(Change::Split(SplitStep::Begin { at: Slot::LAST, servers: 3 })),
+    ];
+    proposals.extend([0, 1_800_000_000_000].map(|generation| {
         propose(Change::RecordShard(Box::new(Shard {
             id: ShardId(Slot::LAST),
             origin: Origin { cut: Index(300), clock: ClusterTime(u64::MAX) },
             index: Index(400),
             servers: vec![ShardServer { node: NodeId(4), directory: DirectoryId(5), addresses: addresses() }],
-        }))),
-    ];
+            generation: pontoon_kv::Generation(generation),
+        })))
+    }));
     let steps = [SplitStep::Cut, SplitStep::Commit, SplitStep::Retry, SplitStep::Abort, SplitStep::Bootstrap];
     proposals.extend(steps.map(|step| propose(Change::Split(step(Index(u64::MAX))))));
     for sender in [Principal(0).into(), Principal(u64::MAX).into(), linked(0, "secret"), linked(7, "secret")]

@@ -332,7 +332,7 @@ fn only_the_shard_that_keeps_a_database_keeps_its_index() {
         run(&mut group, CREATE);
         fill(&mut group, 10);
         group.set_limits(Limits { cluster_mode: ClusterMode::Strict, ..group.limits });
-        group.machine.begin_cluster(ClusterId(7), lower, pins.parse().unwrap(), 0).unwrap();
+        group.machine.begin_cluster(ClusterId(7), lower, pins.parse().unwrap(), Default::default()).unwrap();
         while group.machine.has_work() {
             let entry = Entry { term: group.machine.applied().term, ..group.entry(&[]) };
             group.machine.apply(&[entry]).unwrap();

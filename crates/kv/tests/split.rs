@@ -165,7 +165,10 @@ fn a_restore_keeps_the_map_but_drops_servers_and_splits() {
     step(&mut group, SplitStep::Commit(cut));
     join(&mut group, None);
     assert_eq!(begin(&mut group, 4096), Outcome::Done);
-    group.machine.begin_cluster(ClusterId(2), "0-8191".parse().unwrap(), Default::default(), 0).unwrap();
+    group
+        .machine
+        .begin_cluster(ClusterId(2), "0-8191".parse().unwrap(), Default::default(), Default::default())
+        .unwrap();
     group.restart();
     let members = group.machine.members();
     assert_eq!((members.slots.to_string(), &members.split), ("0-8191".to_string(), &None));

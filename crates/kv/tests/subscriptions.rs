@@ -82,7 +82,12 @@ fn large_tables_leave_no_pages_behind() {
             assert!(
                 group
                     .machine
-                    .begin_cluster(pontoon_kv::ClusterId(1), Default::default(), Default::default(), 0)
+                    .begin_cluster(
+                        pontoon_kv::ClusterId(1),
+                        Default::default(),
+                        Default::default(),
+                        Default::default()
+                    )
                     .is_ok()
             )
         },

@@ -386,6 +386,7 @@ impl Router {
                 shard.shrink(last);
             }
             shard.pool.learn(shards);
+            shard.leave_predecessors();
             next = Some(shard.slots.first);
         }
     }

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Change, Command, FeatureLevel, Proposal, Refusal, Setting,
+    Change, Command, FeatureLevel, Generation, Proposal, Refusal, Setting,
     acl::{UserChange, rule_level},
     registry::Categories,
 };
@@ -73,7 +73,6 @@ fn change_level(change: &Change) -> FeatureLevel {
         | Change::SetClock(_)
         | Change::ResetClock
         | Change::Split(_)
-        | Change::RecordShard(_)
         | Change::Adopt { version: _, copy: _ }
         | Change::Rejoin => FeatureLevel::FIRST,
         Change::Set { settings } | Change::Initialize { id: _, settings } => {
@@ -85,6 +84,10 @@ fn change_level(change: &Change) -> FeatureLevel {
             }
             UserChange::Delete { names: _ } => FeatureLevel::FIRST,
         },
+        Change::RecordShard(shard) if shard.generation > Generation(0) => {
+            FeatureLevel::first_with(|rules| rules.records_generations)
+        }
+        Change::RecordShard(_) => FeatureLevel::FIRST,
         Change::Check(_) => FeatureLevel::SECOND,
         Change::Expire { keys: _ } => FeatureLevel::first_with(|rules| rules.paced_expiry),
     }

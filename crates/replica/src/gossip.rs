@@ -4,7 +4,7 @@
 //! draw conclusions that remain true, so gossip can safely be lost, delayed or duplicated.
 
 use bytes::Bytes;
-use pontoon_kv::{ClusterId, Index, MetadataVersion, NodeId, Shard, Slot};
+use pontoon_kv::{ClusterId, FeatureLevel, Index, MetadataVersion, NodeId, Shard, Slot};
 
 /// A server's view of its own shard and of the others.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -25,6 +25,21 @@ pub struct Gossip {
     pub metadata: MetadataGossip,
     /// The sender's records of all other shards.
     pub others: Vec<Shard>,
+    /// Whether the sender knows that a later generation has replaced its shard.
+    pub is_superseded: bool,
+}
+
+impl Gossip {
+    /// Returns the gossip without the fields that a feature level lacks, for a receiver that
+    /// supports no higher level.
+    pub fn at_level(self, level: FeatureLevel) -> Gossip {
+        Gossip {
+            shard: self.shard.at_level(level),
+            others: self.others.into_iter().map(|shard| shard.at_level(level)).collect(),
+            is_superseded: self.is_superseded && level.rules().records_generations,
+            ..self
+        }
+    }
 }
 
 /// A new server's progress in a split.

@@ -3,14 +3,17 @@
 //! Each server regularly exchanges [gossip](crate::gossip) with one server of each other shard.
 //! If gossip differs from the records, the server proposes a new record.
 //!
-//! - A server is trusted about its own shard if it knows a leader. Its log index doesn't have to
-//!   exceed the record's, because a recovered shard may have lost the end of its log.
-//! - A secondhand record is accepted if the shard is unknown, or if the shard is silent and the
-//!   record is newer. This lets shards find each other even after all their servers have moved.
+//! - A record is only ever replaced with a newer one, by [rank](Shard::rank). The servers from before
+//!   a recovery therefore can't take their shard back.
+//! - A secondhand record is accepted if the shard is unknown or silent, or has a new generation.
+//!   This lets shards find each other even after all their servers have moved.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use pontoon_kv::{Members, Shard};
+use pontoon_kv::{
+    Members, Shard,
+    mutants::{Mutant, planted},
+};
 use pontoon_resp::cluster::ShardId;
 
 use crate::{Config, Gossip, Masters};
@@ -75,28 +78,36 @@ impl Gossiper {
     }
 
     /// Returns the records that this shard should store after this gossip.
-    pub(crate) fn on_gossip<'a>(&mut self, gossip: &'a Gossip, members: &Members) -> Vec<&'a Shard> {
+    pub(crate) fn on_gossip(&mut self, gossip: &Gossip, members: &Members) -> Vec<Shard> {
+        let Gossip { shard: own, others, .. } = gossip.clone().at_level(members.limits.level);
         let is_other = |shard: &Shard| !members.slots.contains(shard.id.0);
-        let differs = |shard: &Shard| members.shard(shard.id).is_none_or(|old| old.servers != shard.servers);
-        let is_newer = |shard: &Shard| members.shard(shard.id).is_none_or(|old| old.index < shard.index);
-        let own = &gossip.shard;
+        let differs = |shard: &Shard| {
+            let old = members.shard(shard.id);
+            old.is_none_or(|old| old.servers != shard.servers || old.generation != shard.generation)
+        };
         let mut records = Vec::new();
-        if is_other(own) {
+        if is_other(&own) {
             self.on_answer(gossip);
-            if differs(own) && (gossip.leader.is_some() || is_newer(own)) {
+            // A server may report an index just before it reports the members as of that index.
+            let is_current = members.shard(own.id).is_none_or(|old| old.rank() <= own.rank());
+            if differs(&own) && (is_current || gossip.leader.is_some() && planted(Mutant::GossipGoesBack)) {
                 records.push(own);
             }
         }
-        let is_silent = |shard: &Shard| match members.shard(shard.id) {
-            Some(old) if !old.servers.is_empty() => {
-                self.contacts.get(&old.id).is_some_and(|contact| contact.unanswered >= SILENT_QUESTIONS)
-            }
-            _ => true,
+        let is_silent = |old: &Shard| {
+            old.servers.is_empty()
+                || self.contacts.get(&old.id).is_some_and(|contact| contact.unanswered >= SILENT_QUESTIONS)
         };
-        let counts =
-            |shard: &&Shard| is_other(shard) && is_silent(shard) && differs(shard) && is_newer(shard);
+        let is_news = |shard: &Shard| {
+            let old = members.shard(shard.id);
+            old.is_none_or(|old| {
+                old.generation < shard.generation || old.rank() < shard.rank() && is_silent(old)
+            })
+        };
         // A name without servers may come from a wrong `--slots`, and no shard is ever forgotten.
-        records.extend(gossip.others.iter().filter(|shard| !shard.servers.is_empty()).filter(counts));
+        let counts =
+            |shard: &Shard| !shard.servers.is_empty() && is_other(shard) && differs(shard) && is_news(shard);
+        records.extend(others.into_iter().filter(counts));
         records
     }
 

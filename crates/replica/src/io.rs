@@ -307,6 +307,10 @@ pub enum Input {
     /// Another member claims that this server was removed from the cluster. The claim may be
     /// forged, so it expires unless this input is repeated about once a second.
     Removed,
+    /// A later recovery or restore has replaced this shard. The driver must have authenticated it,
+    /// because this ends the member's service for good. After [`Outage::Superseded`], the driver
+    /// must also repeat this input at every start.
+    Superseded,
     /// The server is about to stop: hand over leadership, and refuse new requests, except for
     /// reports of its subscribers.
     Stop,
@@ -505,6 +509,8 @@ pub enum Outage {
     DiskFull,
     /// The member's data differs from that of a working quorum. It still takes admin requests.
     Outvoted,
+    /// A later recovery or restore has replaced the member's shard. It still serves backups.
+    Superseded,
 }
 
 /// The reason why the outcome of a request is unknown.

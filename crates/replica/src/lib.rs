@@ -151,4 +151,4 @@ pub use pontoon_kv::DiskSpace;
 pub use read_index::{KeyHash, key_hashes, written_key_hashes};
 pub use replica::Replica;
 pub use status::{ApplyState, Role, Status};
-pub use topology::{Masters, Topology};
+pub use topology::{Masters, Topology, identify};

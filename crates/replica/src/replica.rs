@@ -16,6 +16,7 @@ mod ready;
 mod service;
 mod splitting;
 mod standbys;
+mod succession;
 mod suspects;
 mod time;
 mod undecided_reads;
@@ -65,6 +66,8 @@ pub struct Replica {
     disk_space: ClusterSpace,
     /// If a quorum has outvoted this member: the tick until which it sends its clients away.
     outvoted_until: Option<u64>,
+    /// Whether a later recovery or restore has replaced this shard.
+    is_superseded: bool,
     is_check_overdue: bool,
     /// The members that haven't been heard since their ports closed, each with the last term in
     /// which this member withdrew their subscriber counts.
@@ -138,6 +141,7 @@ impl Replica {
             undecided_reads: BTreeMap::new(),
             writes,
             outvoted_until: None,
+            is_superseded: false,
             is_check_overdue: false,
             stopped: BTreeMap::new(),
             snapshot_sender: None,
@@ -202,6 +206,7 @@ impl Replica {
             Input::Reconnected(member) => self.on_reconnected(member),
             Input::Stop => self.on_stop(),
             Input::Removed => self.on_removed(),
+            Input::Superseded => self.on_superseded(),
             Input::Abandon => self.on_abandon(),
         }
         // raft-rs draws a random election timeout whenever its role or term changes. A timeout from

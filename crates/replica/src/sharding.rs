@@ -46,7 +46,7 @@ impl Sharding {
     }
 
     /// Updates the topology from gossip, and returns the shard records that should be proposed.
-    pub(crate) fn learn_topology<'a>(&mut self, gossip: &'a Gossip, members: &Members) -> Vec<&'a Shard> {
+    pub(crate) fn learn_topology(&mut self, gossip: &Gossip, members: &Members) -> Vec<Shard> {
         self.gossiper.on_gossip(gossip, members)
     }
 

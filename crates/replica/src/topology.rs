@@ -1,9 +1,17 @@
-//! Tells clients where the other shards are.
+//! Tells clients which server they have reached, and where the other shards are.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use pontoon_kv::{Members, NodeId, Shard, ShardServer};
-use pontoon_resp::cluster::{ShardId, Slot};
+use pontoon_kv::{
+    Generation, Members, NodeId, Shard, ShardServer,
+    mutants::{Mutant, planted},
+};
+use pontoon_resp::{
+    Identity, Standing,
+    cluster::{ShardId, ShardMap, Shards, Slot},
+};
+
+use crate::Outage;
 
 /// The master to report for each other shard that has responded: its leader if known, otherwise a
 /// running server.
@@ -18,7 +26,40 @@ pub struct Topology {
     pub masters: Masters,
 }
 
+/// Returns the reply to `PONTOON ID` for the member `node`.
+pub fn identify(members: &Members, node: NodeId, outage: Option<Outage>) -> Identity {
+    Identity {
+        cluster: members.cluster.id.map(|id| id.to_string()),
+        member: node.0,
+        slots: members.slots,
+        generation: shown(members.generation()),
+        standing: match () {
+            () if outage == Some(Outage::Superseded) => Standing::Superseded,
+            () if members.metadata.is_rejoining => Standing::Rejoining,
+            () if members.is_reserved(node) => Standing::Reserved,
+            () => Standing::Serving,
+        },
+    }
+}
+
+fn shown(generation: Generation) -> u64 {
+    if planted(Mutant::GenerationsHidden) { 0 } else { generation.0 }
+}
+
 impl Topology {
+    /// Returns the reply to `PONTOON SHARDS`, given the client addresses of this shard.
+    pub fn shards(&self, own_servers: Vec<String>) -> Shards {
+        let own = self.members.slots.shard();
+        let mut map = ShardMap::default();
+        map.insert(own, own_servers);
+        for shard in self.members.shards() {
+            map.insert(shard.id, self.servers(shard).iter().map(|it| it.addresses.client.clone()).collect());
+            map.raise_generation(shard.id, shown(shard.generation));
+        }
+        map.set_pins(self.members.pins);
+        Shards { own, map }
+    }
+
     /// Returns the other shards in slot order, each with its servers. The master comes first.
     pub fn others(&self) -> impl Iterator<Item = (ShardId, Vec<&ShardServer>)> {
         self.members.shards().map(|shard| (shard.id, self.servers(shard)))

@@ -45,6 +45,8 @@ pub struct SlotRange {
 pub struct ShardMap {
     servers: BTreeMap<ShardId, Vec<String>>,
     pins: Pins,
+    /// The generations of the shards that have had a recovery or restore.
+    generations: BTreeMap<ShardId, u64>,
 }
 
 /// The pinned databases. Every key in a pinned database maps to a single slot, its **pin**, so the
@@ -261,6 +263,18 @@ impl ShardMap {
         self.servers.get(&shard).map_or(&[], Vec::as_slice)
     }
 
+    /// The latest known [generation](crate::Identity::generation) of a shard.
+    pub fn generation(&self, shard: ShardId) -> u64 {
+        self.generations.get(&shard).copied().unwrap_or(0)
+    }
+
+    /// Raises a shard's generation, unless a later one is known.
+    pub fn raise_generation(&mut self, shard: ShardId, generation: u64) {
+        if generation > self.generation(shard) {
+            self.generations.insert(shard, generation);
+        }
+    }
+
     /// All known shards, in the order of their slots.
     pub fn shards(&self) -> impl ExactSizeIterator<Item = ShardId> + DoubleEndedIterator {
         self.servers.keys().copied()
@@ -274,7 +288,11 @@ impl ShardMap {
 
 impl Default for ShardMap {
     fn default() -> ShardMap {
-        ShardMap { servers: BTreeMap::from([(ShardId::default(), Vec::new())]), pins: Pins::default() }
+        ShardMap {
+            servers: BTreeMap::from([(ShardId::default(), Vec::new())]),
+            pins: Pins::default(),
+            generations: BTreeMap::new(),
+        }
     }
 }
 
@@ -284,7 +302,8 @@ impl Shards {
         let id = |shard: ShardId| Reply::Integer(shard.0.0.into());
         let row = |(shard, servers): (&ShardId, &Vec<String>)| {
             let servers = servers.iter().map(|server| Reply::Bytes(Bytes::from(server.clone())));
-            Reply::Array(vec![id(*shard), Reply::Array(servers.collect())])
+            let generation = Reply::Integer(self.map.generation(*shard).cast_signed());
+            Reply::Array(vec![id(*shard), Reply::Array(servers.collect()), generation])
         };
         let pins = Reply::Bytes(self.map.pins.to_string().into());
         Reply::Array(vec![id(self.own), Reply::Array(self.map.servers.iter().map(row).collect()), pins])
@@ -304,8 +323,11 @@ impl Shards {
         let [own, rows, pins, ..] = elements(reply)? else { return None };
         let mut map = ShardMap { pins: text(pins)?.parse().ok()?, ..ShardMap::default() };
         for row in elements(rows)? {
-            let [shard, servers, ..] = elements(row)? else { return None };
+            let [shard, servers, rest @ ..] = elements(row)? else { return None };
             map.insert(id(shard)?, elements(servers)?.iter().map(text).collect::<Option<_>>()?);
+            if let [Reply::Integer(generation), ..] = rest {
+                map.raise_generation(id(shard)?, generation.cast_unsigned());
+            }
         }
         Some(Shards { own: id(own)?, map })
     }
@@ -445,6 +467,7 @@ mod tests {
             let owners: Vec<_> = map.shards().filter(|shard| map.slots(*shard).contains(slot)).collect();
             assert_eq!(owners, [map.owner(slot)]);
         }
+        map.raise_generation(ShardId(Slot(8192)), 7);
         map.set_pins("0:0,15:16383".parse().unwrap());
         let shards = Shards { own: ShardId(Slot(1)), map };
         assert_eq!(Shards::from_reply(&shards.to_reply()), Some(shards));

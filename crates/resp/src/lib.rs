@@ -47,7 +47,7 @@ pub use address::Address;
 pub use encode::{Sink, encode, encode_request, encode_request_start, encode_word};
 pub use error_code::ErrorCode;
 pub use frame::FrameParser;
-pub use identity::Identity;
+pub use identity::{Identity, Standing};
 pub use inline::split_line;
 pub use numbers::{format_double, parse_integer, rounding_steps};
 pub use reply::{Double, Reply};

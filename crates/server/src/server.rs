@@ -14,13 +14,13 @@ use std::{
 };
 
 use crossbeam_channel::{Receiver, bounded};
-use pontoon_kv::{Addresses, DirectoryId, Evictor, keyspaces};
-use pontoon_replica::{Input, Role};
+use pontoon_kv::{Addresses, DirectoryId, Evictor, Index, keyspaces};
+use pontoon_replica::{Input, Outage, Role};
 use pontoon_storage::{
-    BacklogFile, DataDirectory, ProgressFile, RunMark,
+    BacklogFile, DataDirectory, ProgressFile, RunMark, SupersededMark,
     state::{Notice, Notify, StateHandle},
 };
-use pontoon_wire::handshake::{Identity, TEXT_BYTES_MAX};
+use pontoon_wire::handshake::{Identity, Place, TEXT_BYTES_MAX};
 use tokio::{
     sync::watch,
     task::{JoinHandle, spawn_blocking},
@@ -123,7 +123,8 @@ impl Server {
         // Members refuse an old copy of a data directory, which they recognize by the end of its
         // log.
         let log_end = recovered.log_end();
-        let place = peer::place_of(recovered.machine.members());
+        // A restored server stops no predecessor until it has passed the check for rivals.
+        let place = Place { lineage: None, ..Place::of(recovered.machine.members()) };
         let identity = Identity { log_end, place, ..settings.identity(directory.id(), addresses.clone()) };
         let staged = Arc::new(StagedSnapshots::new(GROUP));
         let sink = Arc::new(GroupSink::new(GROUP, core.clone()));
@@ -177,7 +178,9 @@ impl Server {
         let config = settings.replica_config(recovered.seed, directory.id(), addresses);
         let apply_watch = Arc::new(ApplyWatch::new(disks.state.watch.clone()));
         let compared = Arc::new(ComparedView::default());
+        let superseded = SupersededMark::of(&directory);
         let builder = CoreBuilder {
+            is_superseded: superseded.is_set().map_err(StartError::new)?,
             compared: compared.clone(),
             apply_watch: apply_watch.clone(),
             inbox: inbox.clone(),
@@ -190,6 +193,7 @@ impl Server {
             data_directory: directory.watch().map_err(StartError::new)?,
         };
         let threads = builder.start_threads(&settings, config, recovered).map_err(StartError::new)?;
+        runtime.spawn(mark_once_superseded(core.clone(), superseded));
         runtime.spawn(first_users::report_ignored_flags(settings.cluster.clone(), core.clone()));
         let (stop, mut stopped) = watch::channel(false);
         let service = Service::new(settings, core.clone(), &listener, digests, pin_view, keyspaces);
@@ -206,9 +210,13 @@ impl Server {
         let sampled = service.clone();
         runtime.spawn(service.diagnostics.clone().collect_samples(sampler, move || sampled.client_port()));
         let shared = service.clone();
+        let members = peers.clone();
         let served = runtime.spawn(async move {
             let listen = listener.address();
             if first_users::ready_for_clients(&service, listen, is_new_member, &mut stopped).await {
+                if log_end > Index(1) {
+                    members.look_for_successor(&service.settings.contacts()).await;
+                }
                 service.core.update_status(|status| status.accepts_clients = true);
                 listener.serve(service, stopped).await;
             }
@@ -330,6 +338,15 @@ impl Server {
             admin.stop();
         }
         self
+    }
+}
+
+async fn mark_once_superseded(core: CoreHandle, mark: SupersededMark) {
+    let mut notices = core.notices();
+    if notices.wait_for(|notice| notice.outage == Some(Outage::Superseded)).await.is_ok()
+        && let Ok(Err(error)) = spawn_blocking(move || mark.set()).await
+    {
+        tracing::error!(%error, "cannot record that this server is superseded: move its data aside");
     }
 }
 

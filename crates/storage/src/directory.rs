@@ -13,6 +13,7 @@ mod in_place;
 mod progress;
 pub(crate) mod revision;
 mod running;
+mod superseded;
 mod unfinished;
 
 use std::{
@@ -32,6 +33,7 @@ pub use self::{
     in_place::{BEFORE_RECOVERY, InPlace},
     progress::{Progress, ProgressFile},
     running::RunMark,
+    superseded::SupersededMark,
 };
 use crate::{
     AFTER_CORRUPTION,

@@ -38,6 +38,7 @@ pub mod stopped;
 
 pub use directory::{
     BacklogFile, DataDirectory, DirectoryError, DirectoryWatch, Owner, Progress, ProgressFile, RunMark,
+    SupersededMark,
 };
 pub use disk::{UnsupportedVersion, has_run_out};
 pub use disk_watch::DiskWatch;

@@ -20,7 +20,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_kv::{
     Applied, CallId, Change, ClockMode, ClockState, ClusterId, ClusterTime, DirectoryId, Entry, Findings,
-    GroupId, Index, Levels, Machine, Migration, NodeId, Proposal, Proposals, StoreError, acl::Users,
+    Generation, GroupId, Index, Levels, Machine, Migration, NodeId, Proposal, Proposals, RecoveryTime,
+    StoreError, acl::Users,
 };
 use pontoon_replica::{HardState, Persist};
 use pontoon_resp::cluster::{Pins, SlotRange};
@@ -117,6 +118,17 @@ pub enum Error {
     Store(#[from] StoreError),
 }
 
+/// What the operator knows about a shard, and its data may not.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Current {
+    /// The shard's slots, if it has been split since. `None` keeps the slots in the data.
+    pub slots: Option<SlotRange>,
+    /// The database pins. Required if the data predates the cluster's first split.
+    pub pins: Option<Pins>,
+    /// A [rank](pontoon_kv::Shard::rank) to exceed, even if this machine's clock is behind it.
+    pub rank: (Generation, Index),
+}
+
 /// The first server of the new cluster.
 #[derive(Debug)]
 pub struct InitialMember {
@@ -143,7 +155,7 @@ pub fn create(cluster: String, data: &Path, group: GroupId) -> Result<InitialMem
     let new = NewCluster::create(data, group)?;
     let initial = Applied::at_level(Levels::KNOWN.highest);
     let machine = Machine::open(new.open_state()?, initial)?;
-    new.begin(machine, cluster, None, None, None, 0)
+    new.begin(machine, cluster, None, Current::default(), 0)
 }
 
 /// A restore in progress: a backup loaded into an unfinished data directory. Dropping it removes
@@ -156,11 +168,8 @@ pub struct Restoring {
     pub migration: Migration,
     /// The id for the new cluster, which must be the same on all shards. `None` picks a random id.
     pub id: Option<ClusterId>,
-    /// The shard's current slots, if it has been split since the backup. `None` keeps the slots in
-    /// the backup.
-    pub slots: Option<SlotRange>,
-    /// The current database pins. Required if the backup predates the cluster's first split.
-    pub pins: Option<Pins>,
+    /// What has changed since the backup.
+    pub current: Current,
     /// Milliseconds between the last entry and the restore target.
     pub idle_ms: u64,
     /// The original Unix time of the last entry in milliseconds, saved when the clock is shifted.
@@ -194,8 +203,7 @@ impl Restoring {
             machine,
             migration: Migration::default(),
             id: None,
-            slots: None,
-            pins: None,
+            current: Current::default(),
             idle_ms: 0,
             true_unix_ms: None,
             new,
@@ -250,7 +258,7 @@ impl Restoring {
             return Err(Error::CorruptKeys);
         }
         let last_ms = self.true_unix_ms.map_or_else(|| last_unix_ms(&self.machine), Ok)?;
-        let member = self.new.begin(self.machine, self.cluster, self.id, self.slots, self.pins, last_ms)?;
+        let member = self.new.begin(self.machine, self.cluster, self.id, self.current, last_ms)?;
         Ok(InitialMember { migration: self.migration, ..member })
     }
 }
@@ -279,7 +287,7 @@ pub enum Target<'a> {
 ///
 /// The whole log is applied, except for membership changes, because entries past the server's
 /// commit index may contain acknowledged writes. In a sharded cluster, the cluster id is kept
-/// because the other shards are still running. See [`Restoring`] for `slots` and `pins`.
+/// because the other shards are still running.
 ///
 /// # Errors
 ///
@@ -287,8 +295,7 @@ pub enum Target<'a> {
 /// the target lacks space, or under the same conditions as [`create`].
 pub fn recover(
     survivor: StoppedServer,
-    slots: Option<SlotRange>,
-    pins: Option<Pins>,
+    current: Current,
     target: Target<'_>,
     group: GroupId,
 ) -> Result<InitialMember, Error> {
@@ -318,13 +325,13 @@ pub fn recover(
     let entries = Vec::from_iter(survivor.unapplied().iter().map(without_membership));
     let mut migration = Migration::default();
     migration.apply(&mut machine, &revisions, &entries)?;
-    let has_other_shards = slots.unwrap_or(machine.members().slots) != SlotRange::ALL;
+    let has_other_shards = current.slots.unwrap_or(machine.members().slots) != SlotRange::ALL;
     let kept = if has_other_shards { machine.members().cluster.id } else { None };
     let last_ms = last_unix_ms(&machine)?;
     let cluster = survivor.owner.cluster.clone();
     // Its files may be about to move.
     drop(survivor);
-    Ok(InitialMember { migration, ..new.begin(machine, cluster, kept, slots, pins, last_ms)? })
+    Ok(InitialMember { migration, ..new.begin(machine, cluster, kept, current, last_ms)? })
 }
 
 fn copy_pairs(survivor: &StoppedServer, write: &mut WritePairs<'_>) -> Result<(), Error> {
@@ -399,8 +406,7 @@ impl NewCluster {
         mut machine: Machine<StateStore>,
         cluster: String,
         id: Option<ClusterId>,
-        slots: Option<SlotRange>,
-        pins: Option<Pins>,
+        Current { slots, pins, rank: (generation, reached) }: Current,
         last_unix_ms: u64,
     ) -> Result<InitialMember, Error> {
         let rejoins = id.is_some() && slots.is_some();
@@ -418,7 +424,9 @@ impl NewCluster {
         let id = id.unwrap_or(ClusterId(u64::from_le_bytes(random()?)));
         let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let begin = if rejoins { Machine::rejoin_cluster } else { Machine::begin_cluster };
-        let node = begin(&mut machine, id, slots, pins, now_ms.saturating_sub(last_unix_ms))?;
+        let generation = Generation(now_ms.max(generation.0 + 1));
+        let time = RecoveryTime { age_ms: now_ms.saturating_sub(last_unix_ms), generation, reached };
+        let node = begin(&mut machine, id, slots, pins, time)?;
         let cluster_id = machine.members().cluster.id;
         let applied = machine.applied().clone();
         machine.store().handle().request_flush();

@@ -197,7 +197,7 @@ fn a_recovery_keeps_the_uncommitted_tail_and_changes_nothing() {
     assert_eq!(membership, ConfState::of_voters([NodeId(2), NodeId(9)]));
     assert!(members.get(NodeId(9)).is_some());
     assert_eq!(survivor.verify().expect("the state is readable").1, pontoon_kv::Findings::default());
-    let initial_member = new_cluster::recover(survivor, None, None, Target::Empty(&new), GROUP)
+    let initial_member = new_cluster::recover(survivor, Default::default(), Target::Empty(&new), GROUP)
         .expect("the survivor is recovered");
     assert!(files(&old) == before, "the old directory is as it was");
 
@@ -218,7 +218,7 @@ fn a_server_that_has_flushed_nothing_is_recovered_from_its_log() {
     drop(server);
     let survivor = StoppedServer::open(&old, GROUP).expect("the server has stopped");
     assert!(!survivor.has_state);
-    let initial_member = new_cluster::recover(survivor, None, None, Target::Empty(&new), GROUP)
+    let initial_member = new_cluster::recover(survivor, Default::default(), Target::Empty(&new), GROUP)
         .expect("the survivor is recovered");
     let (machine, _directory) = start(&new, &initial_member);
     let reply = machine.read(&Command::get("key-2")).expect("the state is readable");
@@ -236,7 +236,7 @@ fn a_server_without_its_first_snapshot_is_not_recovered() {
     drop(data);
     let standby = StoppedServer::open(&old, GROUP).expect("the server has stopped");
     assert!(standby.members().expect("the state is readable").1.is_empty());
-    let result = new_cluster::recover(standby, None, None, Target::Empty(&new), GROUP);
+    let result = new_cluster::recover(standby, Default::default(), Target::Empty(&new), GROUP);
     assert!(matches!(result, Err(new_cluster::Error::NoData)), "{result:?}");
 }
 

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::BytesMut;
 use hmac::{Hmac, KeyInit, Mac};
-use pontoon_kv::{Addresses, ClusterId, DirectoryId, Index, Levels, NodeId, Revisions};
+use pontoon_kv::{Addresses, ClusterId, DirectoryId, Generation, Index, Levels, Lineage, NodeId, Revisions};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::handshake::{
     Admission, Build, Handshake, HandshakeError, Identity, Peer, Place, Purpose, Refusal, RefusalCode,
@@ -386,6 +386,40 @@ fn shards_exchange_nothing_but_gossip_and_only_in_a_cluster() {
     assert_eq!(connect(child, Purpose::Gossip), Ok(Some(child)));
     let refusal = connect(Place { cluster_id: Some(ClusterId(8)), ..child }, Purpose::Gossip);
     assert!(matches!(refusal, Err(HandshakeError::Cluster { .. })), "{refusal:?}");
+}
+
+/// The place of a server in this cluster and shard, whose data comes from the cluster `first_id`.
+fn descendant(id: u64, shard: &str, first_id: u64, generation: u64) -> Place {
+    let lineage = Some(Lineage { first_id: ClusterId(first_id), generation: Generation(generation) });
+    Place { cluster_id: Some(ClusterId(id)), shard: shard.parse().ok(), lineage, ..Place::default() }
+}
+
+#[test]
+fn generations_of_a_shard_answer_inquiries_but_exchange_no_messages() {
+    let [old, new] = [5, 6].map(|generation| descendant(7, "0", 7, generation));
+    let connect = |purpose| {
+        let initiator =
+            Handshake::initiator(Identity { place: old, ..identity(1) }, NodeId(2), purpose, [1; 32]);
+        run(initiator, responder(Identity { place: new, ..identity(2) }), |_, _| {})
+    };
+    let refusal = HandshakeError::Generation { ours: Generation(6), theirs: Generation(5) };
+    assert_eq!(connect(Purpose::Messages).1, Err(refusal));
+    assert_eq!(connect(Purpose::Inquiry).0.unwrap().unwrap().place, new);
+}
+
+#[test]
+fn only_a_later_generation_of_the_same_shard_or_cluster_is_a_successor() {
+    let own = descendant(7, "0", 3, 5);
+    for (other, is_successor, why) in [
+        (descendant(7, "0", 3, 6), true, "the shard was recovered"),
+        (descendant(8, "8192", 3, 6), true, "the whole cluster was restored"),
+        (descendant(7, "8192", 3, 6), false, "another shard was recovered"),
+        (descendant(8, "0", 4, 6), false, "an unrelated cluster was restored"),
+        (descendant(8, "0", 3, 5), false, "it isn't later"),
+        (Place { lineage: None, ..own }, false, "it hasn't started to serve"),
+    ] {
+        assert_eq!(other.supersedes(own), is_successor, "{why}");
+    }
 }
 
 #[test]

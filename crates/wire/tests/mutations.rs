@@ -76,7 +76,12 @@ fn frames() {
             leader: Some(NodeId(2)),
             readiness: Readiness::Stopped(Index(6)),
             metadata: MetadataGossip { transfer: Transfer::Copy("copy".into()), ..Default::default() },
-            others: vec![Shard { servers: vec![server], ..Shard::default() }],
+            others: vec![Shard {
+                servers: vec![server],
+                generation: pontoon_kv::Generation(7),
+                ..Shard::default()
+            }],
+            is_superseded: true,
             ..Gossip::default()
         })),
     ];

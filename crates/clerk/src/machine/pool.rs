@@ -2,6 +2,7 @@
 //!
 //! - The pool connects to all servers in parallel, so a dead address doesn't delay the others.
 //! - A connection is *ready* once the server has confirmed the pinned cluster id ([`identity`]).
+//! - The pool never goes back to an earlier generation of its shard, from before a recovery.
 //! - The pool discovers [`members`] that aren't listed in its options.
 //! - The configured servers may belong to any of the cluster's [`shards`].
 //! - A server is *silent* if replies are outstanding and no data has moved for
@@ -38,6 +39,8 @@ pub struct Endpoint {
     pub address: String,
     /// The server's id in its shard. Several names may lead to the same member.
     pub member: u64,
+    /// The [generation](pontoon_resp::Identity::generation) of the server's shard.
+    pub generation: u64,
 }
 
 /// An event that the owner of a [`Pool`] must handle. `T` identifies the owner's requests.
@@ -81,6 +84,8 @@ pub struct Pool<T> {
     /// The preferred server comes first.
     servers: Vec<Server<T>>,
     identity: Identity,
+    /// The latest generation of the shard that any server has reported.
+    generation: u64,
     members: MemberList,
     visits: Visits,
     /// When to next request the shard map, or `None` if nothing suggests a split.
@@ -102,6 +107,7 @@ impl<T: Copy + PartialEq> Pool<T> {
             backoff: Backoff::new(!seed),
             servers: given.into_iter().map(|name| Server::new(name, Listing::Given)).collect(),
             identity: options.cluster_id.clone().map_or(Identity::Unknown, Identity::Pinned),
+            generation: 0,
             members: MemberList::default(),
             visits: Visits::default(),
             ask_for_shards_at: None,

@@ -104,6 +104,8 @@ pub struct Identity {
     pub cluster: Option<ClusterId>,
     /// The slots of the server's shard.
     pub slots: SlotRange,
+    /// Whether a later recovery or restore has replaced the server.
+    pub is_superseded: bool,
 }
 
 impl Identity {
@@ -124,8 +126,13 @@ impl Identity {
     }
 
     fn decode(reply: &Reply) -> Option<Identity> {
-        let pontoon_resp::Identity { cluster, slots, .. } = pontoon_resp::Identity::from_reply(reply)?;
-        Some(Identity { cluster: cluster.map(|id| id.parse()).transpose().ok()?, slots })
+        let pontoon_resp::Identity { cluster, slots, standing, .. } =
+            pontoon_resp::Identity::from_reply(reply)?;
+        Some(Identity {
+            cluster: cluster.map(|id| id.parse()).transpose().ok()?,
+            slots,
+            is_superseded: standing == pontoon_resp::Standing::Superseded,
+        })
     }
 }
 
@@ -200,7 +207,7 @@ impl Connection {
         let mut connection =
             Connection { remote, stream, tls, parser, received: BytesMut::new(), connect_time };
         if let Some(pin) = &access.pin {
-            let Identity { cluster, slots } = connection.identity(deadline)?;
+            let Identity { cluster, slots, .. } = connection.identity(deadline)?;
             pin.check(address, cluster)?;
             if let Some(wanted) = access.shard.filter(|wanted| *wanted != slots.shard()) {
                 return Err(ConnectionError::OtherShard { found: slots.shard(), wanted });

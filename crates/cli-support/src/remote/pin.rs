@@ -51,7 +51,8 @@ impl Pin {
         let ids: Vec<(&String, ClusterId)> = thread::scope(|scope| {
             let asked: Vec<_> = servers.iter().map(|server| scope.spawn(move || ask(server))).collect();
             let answers = asked.into_iter().map(|answer| answer.join().expect("asking does not panic"));
-            servers.iter().zip(answers).filter_map(|(server, id)| Some((server, id.ok()?.cluster?))).collect()
+            let current = answers.map(|answer| answer.ok().filter(|identity| !identity.is_superseded));
+            servers.iter().zip(current).filter_map(|(server, id)| Some((server, id?.cluster?))).collect()
         });
         let Some((server, id)) = ids.first() else { return Ok(Pin::new(None)) };
         match ids.iter().find(|(_, other)| other != id) {

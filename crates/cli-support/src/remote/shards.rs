@@ -91,7 +91,7 @@ impl Shard {
 pub fn find(servers: &[String], access: &Access, deadline: Instant) -> Result<Vec<Shard>, Failure> {
     let mut given = ShardClient::new(servers.to_vec(), access.clone());
     let identity = Identity::from_reply(given.call(&["PONTOON", "ID"], Patience::Request, deadline)?);
-    let Identity { cluster, slots } = identity.map_err(Failure::new)?;
+    let Identity { cluster, slots, .. } = identity.map_err(Failure::new)?;
     if slots == SlotRange::ALL {
         return Ok(vec![Shard::unsharded(given.addresses().to_vec(), access.clone())]);
     }

@@ -9,7 +9,7 @@ use pontoon_archive::{
 };
 use pontoon_cli_support::args::{ClientArgs, ShardArg};
 use pontoon_cli_support::terminal::units::HumanDuration;
-use pontoon_kv::{ClusterId, ProposalId};
+use pontoon_kv::{ClusterId, Generation, Index, ProposalId};
 use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 
 #[derive(Debug, Args)]
@@ -121,6 +121,8 @@ pub struct RestoreArgs {
     /// The current output of `pontoon pin`. Required if the data predates the first split
     #[arg(long, value_name = "DATABASE:SLOT,...", requires = "slots")]
     pub pins: Option<Pins>,
+    #[command(flatten)]
+    pub supersede: SupersedeArg,
     /// Restore the backup even if it contains corrupt keys. Commands on those keys fail until you
     /// remove them with DEL
     #[arg(long)]
@@ -187,6 +189,30 @@ pub struct RecoverArgs {
     /// Skip a request that crashes or stalls every server, as named in their logs. Can be repeated
     #[arg(long, value_name = "ENTRY:POSITION")]
     pub skip: Vec<ProposalId>,
+    #[command(flatten)]
+    pub supersede: SupersedeArg,
+}
+
+#[derive(Debug, Args)]
+pub struct SupersedeArg {
+    /// Outrank an earlier recovery that has this generation and log index. If you need this,
+    /// `pontoon meet` prints the value
+    #[arg(long = "supersede", value_name = "GENERATION:INDEX", value_parser = rank)]
+    rank: Option<(Generation, Index)>,
+}
+
+impl SupersedeArg {
+    pub fn rank(&self) -> (Generation, Index) {
+        self.rank.unwrap_or_default()
+    }
+}
+
+fn rank(text: &str) -> Result<(Generation, Index), &'static str> {
+    // JSON must represent the generation exactly, and the log needs room for more entries.
+    let below = |text: &str, limit: u64| text.parse().ok().filter(|number| *number < limit);
+    let parse =
+        |(generation, index)| Some((Generation(below(generation, 1 << 52)?), Index(below(index, 1 << 41)?)));
+    text.split_once(':').and_then(parse).ok_or("use the two numbers that `pontoon meet` has printed")
 }
 
 #[derive(Debug, Args)]

@@ -10,11 +10,12 @@ use pontoon_storage::new_cluster::{self, InitialMember};
 use crate::args::InitArgs;
 
 pub(super) const OLD_CLUSTER_WARNING: &str = "\
-    If the new cluster replaces the old one, an old server could still serve clients. To prevent that, \
-    delete its data directory before it starts again";
+    An old server stops serving only if it finds the new cluster at the address of one of its members. \
+    If the new cluster replaces the old one, also delete its data directory when you can";
 
-pub(super) const OLD_SHARD_WARNING: &str = "Before any old server of this shard starts again, delete its data directory. \
-                                 Otherwise two shards could serve the same slots";
+pub(super) const OLD_SHARD_WARNING: &str = "\
+    An old server of this shard stops serving once it learns of its successor. It may be unable to, so \
+    also delete its data directory when you can";
 
 pub fn init(args: InitArgs) -> Result<(), Failure> {
     let initial_member = new_cluster::create(args.cluster_name, &args.data, GROUP).map_err(Failure::new)?;

@@ -1,5 +1,7 @@
 //! `pontoon meet`: gives the shards each other's addresses after a restore or recovery.
 
+mod succession;
+
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
@@ -15,6 +17,7 @@ use pontoon_cli_support::{
     },
     terminal::{failure::Failure, output},
 };
+use pontoon_kv::FeatureLevel;
 use pontoon_resp::cluster::{Shards, check_coverage};
 
 use super::{admin_client::AdminClient, metadata};
@@ -38,18 +41,25 @@ pub fn run(args: CallArgs) -> Result<(), Failure> {
         )));
     }
     let mut clusters: Vec<_> = shards.iter().map(|shard| AdminClient::of_shard(shard, timeout)).collect();
-    let members = shards::in_parallel(&mut clusters, AdminClient::members);
-    let answering: Vec<_> =
-        shards.iter().zip(&members).filter_map(|(shard, list)| Some((shard, list.as_ref().ok()?))).collect();
+    succession::check(&shards, timeout)?;
+    let statuses = shards::in_parallel(&mut clusters, AdminClient::status);
+    let answering: Vec<_> = shards
+        .iter()
+        .zip(&statuses)
+        .filter_map(|(shard, status)| Some((shard, status.as_ref().ok()?)))
+        .collect();
     let met = shards::in_parallel(&shards, |shard| {
         let others = || answering.iter().filter(|(other, _)| other.id() != shard.id());
-        let peers = others().flat_map(|(_, members)| members.iter().map(|member| &*member.peer));
+        let peers = others().flat_map(|(_, status)| status.members.iter().map(|member| &*member.peer));
         let words: Vec<&str> =
             ["PONTOON", "MEET"].into_iter().chain(peers.filter(|peer| !peer.is_empty())).collect();
         AdminClient::of_shard(shard, timeout).wait_until(|cluster| {
             let map = Shards::from_reply(&cluster.call(&["PONTOON", "SHARDS"])?).unwrap_or_default().map;
-            let unknown = others().find(|(other, members)| {
-                members.iter().all(|member| !map.servers(other.id()).contains(&member.client))
+            let has_generations = FeatureLevel(cluster.status()?.feature_level).rules().records_generations;
+            // A recovered server may have the address of an old one.
+            let unknown = others().find(|(other, status)| {
+                status.members.iter().all(|member| !map.servers(other.id()).contains(&member.client))
+                    || has_generations && map.generation(other.id()) < status.generation
             });
             let Some((unknown, _)) = unknown else { return Ok(()) };
             cluster.call(&words)?;

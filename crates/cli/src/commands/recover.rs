@@ -15,7 +15,7 @@ use pontoon_server::GROUP;
 use pontoon_storage::{
     StoppedServer,
     directory::{BEFORE_RECOVERY, InPlace},
-    new_cluster::{self, Target},
+    new_cluster::{self, Current, Target},
 };
 
 use super::{
@@ -72,8 +72,8 @@ pub fn run(args: RecoverArgs) -> Result<(), Failure> {
         return Err(may_have_split(members.slots));
     }
     let _watch = report_stalls()?;
-    let initial_member =
-        new_cluster::recover(survivor, args.slots, args.pins, target, GROUP).map_err(Failure::new)?;
+    let current = Current { slots: args.slots, pins: args.pins, rank: args.supersede.rank() };
+    let initial_member = new_cluster::recover(survivor, current, target, GROUP).map_err(Failure::new)?;
     output::print_line(format_args!("recovered all entries up to term {term}, index {index}"));
     let data = args.data.as_ref().unwrap_or(&args.directory);
     print_next_step(&initial_member, data);
@@ -124,6 +124,7 @@ pub fn inspect(args: InspectArgs) -> Result<(), Failure> {
     let (membership, members) = server.members().map_err(Failure::new)?;
     if let Some(id) = members.cluster.id {
         output::print_line(format_args!("cluster id  {id}"));
+        output::print_line(format_args!("generation  {}", members.generation()));
     }
     for (node, member) in members.iter() {
         let role = match membership.voters.contains(&node) {

@@ -29,7 +29,7 @@ use pontoon_server::GROUP;
 use pontoon_storage::{
     StoppedServer,
     backup::{self, BackupReader},
-    new_cluster::{self, Restoring},
+    new_cluster::{self, Current, Restoring},
 };
 
 use super::{
@@ -134,8 +134,7 @@ fn restore_shards(
     let mut loaded = Vec::new();
     for (shard, data) in shard_backups::destinations(all, args.shard, &args.data)? {
         let (mut restoring, sentence) = load(shard, &data)?;
-        restoring.slots = args.slots;
-        restoring.pins = args.pins;
+        restoring.current = Current { slots: args.slots, pins: args.pins, rank: args.supersede.rank() };
         let members = restoring.machine.members();
         let slots = args.slots.unwrap_or(members.slots);
         if args.shard.is_some_and(|wanted| wanted != slots.shard()) {

@@ -2,7 +2,7 @@
 
 mod tables;
 
-use std::collections::BTreeSet;
+use std::{cmp::Ordering, collections::BTreeSet};
 
 use pontoon_admin::{Cause, Health, Problem, Role, ServerStatus, Verdict};
 use pontoon_cli_support::{
@@ -178,10 +178,17 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
         let in_one_shard = one.slots.shard() == two.slots.shard();
         one.cluster_name != two.cluster_name
             || matches!((&one.cluster_id, &two.cluster_id), (Some(one), Some(two)) if one != two)
+            || in_one_shard && one.generation.min(two.generation) > 0 && one.generation != two.generation
             || in_one_shard && one.initial_members != two.initial_members
             || in_one_shard && one.node_id == two.node_id && one.directory_id != two.directory_id
     };
     let (one, two) = pairs.into_iter().find(|((_, one), (_, two))| are_apart(one, two))?;
+    if let Some((server, _)) = [one, two].into_iter().find(|(_, status)| status.is_superseded) {
+        return Some(format!(
+            "a later recovery or restore has superseded {server}, which no longer serves: stop it, and move its \
+             data aside"
+        ));
+    }
     let ids = [one, two].map(|(_, status)| status.cluster_id.as_deref().unwrap_or("unknown")).join(" and ");
     let mut text = format!("{} and {} belong to different clusters, with the ids {ids}. ", one.0, two.0);
     for ((server, new), (_, old)) in [(one, two), (two, one)] {
@@ -192,12 +199,17 @@ pub fn conflict(rows: &[Row]) -> Option<String> {
     Some(text + "Keep the one with your data, and join the other server to it with an empty data directory")
 }
 
-/// Whether `new` looks like a recovery or restore of `old`. Both keep the cluster's name, and give
-/// the only initial member a higher id than all earlier ones.
+/// Whether `new` looks like a recovery or restore of `old`. Both keep the cluster's name, and raise
+/// the generation. Those of 0.3.0 only gave their initial member a higher id than all earlier ones.
 fn succeeds(new: &ServerStatus, old: &ServerStatus) -> bool {
     new.cluster_name == old.cluster_name
         && new.slots.shard() == old.slots.shard()
-        && matches!(new.initial_members[..], [only] if old.initial_members.iter().all(|id| *id < only))
+        && match new.generation.cmp(&old.generation) {
+            Ordering::Equal => {
+                matches!(new.initial_members[..], [only] if old.initial_members.iter().all(|id| *id < only))
+            }
+            order => order.is_gt(),
+        }
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use pontoon_resp::cluster::{Pins, ShardId, SlotRange};
 pub use self::record::{Addresses, Member, MemberPurpose, Replacement};
 use super::{
     consistency::Consistency,
+    lineage::Lineage,
     metadata::Metadata,
     shards::{Origin, Shard, ShardRecords, ShardServer},
     split::{self, Split, SplitRefusal},
@@ -28,6 +29,7 @@ use crate::{
         overlay::Overlay,
         slots::{self, Placement},
     },
+    mutants::{Mutant, planted},
     store::{
         layout::{FORMER_MEMBERS, MEMBER, SYSTEM, corrupt},
         try_scan,
@@ -65,6 +67,8 @@ pub struct Members {
     /// The state of the members' consistency check.
     pub consistency: Consistency,
     pub(super) shards: ShardRecords,
+    /// `None` until the first recovery or restore.
+    pub(super) lineage: Option<Lineage>,
     former: FormerMembers,
     list: BTreeMap<NodeId, Member>,
 }
@@ -86,6 +90,7 @@ impl Members {
         members.consistency = Consistency::load(reader)?;
         members.split = Split::load(reader)?;
         members.shards = ShardRecords::load(reader)?;
+        members.lineage = Lineage::load(reader)?;
         members.metadata = Metadata::load(reader, members.slots)?;
         if let Some(record) = reader.get(&[SYSTEM, FORMER_MEMBERS])? {
             members.former =
@@ -228,7 +233,7 @@ impl Members {
     /// The record that other shards should have of this one. `index` is the last applied entry.
     pub fn own_shard(&self, index: Index) -> Shard {
         let servers = self.servers(|_, member| member.may_vote());
-        Shard { id: self.slots.shard(), origin: self.origin(), index, servers }
+        Shard { id: self.slots.shard(), origin: self.origin(), index, servers, generation: self.generation() }
     }
 
     /// The chosen members, except for initial members that haven't announced themselves yet.
@@ -244,8 +249,13 @@ impl Members {
 
     /// Stores the record of another shard. Only a split takes slots from this one.
     pub(super) fn record_shard(&mut self, shard: &Shard, state: &mut Overlay<'_>) -> Outcome {
-        if !self.slots.contains(shard.id.0) {
-            self.shards.put(shard.clone(), state);
+        let level = self.limits.level;
+        // Any member may propose a record, so an older one can arrive late.
+        let is_late = level.rules().records_generations
+            && self.shard(shard.id).is_some_and(|old| shard.rank() < old.rank())
+            && !planted(Mutant::GossipGoesBack);
+        if !self.slots.contains(shard.id.0) && !is_late {
+            self.shards.put(shard.clone().at_level(level), state);
         }
         Outcome::Done
     }

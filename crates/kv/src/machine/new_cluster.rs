@@ -6,7 +6,8 @@ use pontoon_resp::cluster::{Pins, SlotRange};
 
 use super::{AdminState, Machine};
 use crate::{
-    Applied, ClusterId, ClusterRecord, ConfState, Entry, Levels, Members, NodeId, Reader, Store, StoreError,
+    Applied, ClusterId, ClusterRecord, ConfState, Entry, Generation, Index, Levels, Members, NodeId, Reader,
+    Store, StoreError,
     codec::Encoding,
     data::{metadata::USERS, overlay::Overlay, reaper, slots::Placement, subscriptions::SubscribingServers},
     exec::acl::Users,
@@ -25,6 +26,17 @@ const SKIPPED_INDEXES_PER_MS: u64 = 16;
 /// Two years. Even with a wrong clock, a recovery takes only a quarter of the 2^42 indexes.
 const AGE_MS_MAX: u64 = 1 << 36;
 
+/// When a recovery or a restore takes place.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RecoveryTime {
+    /// Milliseconds since the state's last entry.
+    pub age_ms: u64,
+    /// The new generation, unless the state's own is that late already.
+    pub generation: Generation,
+    /// A log index that an earlier recovery has reached. A shard that rejoins skips past it.
+    pub reached: Index,
+}
+
 impl<S: Store> Machine<S> {
     /// Bootstraps a new single-member cluster from this state, keeping its data. Returns
     /// the member's id, which no server of the old cluster has had.
@@ -34,7 +46,6 @@ impl<S: Store> Machine<S> {
     ///
     /// `slots` are the shard's, or fewer after a missed split: see [`Members::can_keep`].
     /// `pins` may differ from the state's only if the state has never split.
-    /// `age_ms` is the time since the state's last entry.
     ///
     /// The change takes the next log index and the next term, so ids that are derived from the
     /// index stay unique. All sessions end, because their clients can't know which of their
@@ -48,9 +59,9 @@ impl<S: Store> Machine<S> {
         id: ClusterId,
         slots: SlotRange,
         pins: Pins,
-        age_ms: u64,
+        time: RecoveryTime,
     ) -> Result<NodeId, StoreError> {
-        self.begin(id, slots, pins, (self.members.cluster.id == Some(id)).then_some(age_ms))
+        self.begin(id, slots, pins, time, self.members.cluster.id == Some(id))
     }
 
     /// Like [`Machine::begin_cluster`], for one shard of the running cluster `id`. The state may be
@@ -64,9 +75,9 @@ impl<S: Store> Machine<S> {
         id: ClusterId,
         slots: SlotRange,
         pins: Pins,
-        age_ms: u64,
+        time: RecoveryTime,
     ) -> Result<NodeId, StoreError> {
-        self.begin(id, slots, pins, Some(age_ms))
+        self.begin(id, slots, pins, time, true)
     }
 
     /// Replaces all users before [`Machine::begin_cluster`]. The change takes the next log index.
@@ -97,17 +108,21 @@ impl<S: Store> Machine<S> {
         Ok(Ok(()))
     }
 
-    /// `away_ms` is set if the shard returns to a running cluster.
+    /// `rejoins` is true if the shard returns to a running cluster.
     fn begin(
         &mut self,
         id: ClusterId,
         slots: SlotRange,
         pins: Pins,
-        away_ms: Option<u64>,
+        time: RecoveryTime,
+        rejoins: bool,
     ) -> Result<NodeId, StoreError> {
         let mut state = Overlay::new(&self.store, self.applied.index, self.databases, &mut self.arena);
-        let skipped = |ms: u64| SKIPPED_INDEXES + SKIPPED_INDEXES_PER_MS * ms.min(AGE_MS_MAX);
-        self.applied.index.0 += away_ms.map_or(1, skipped);
+        let skipped = SKIPPED_INDEXES + SKIPPED_INDEXES_PER_MS * time.age_ms.min(AGE_MS_MAX);
+        self.applied.index.0 = match rejoins {
+            true => self.applied.index.max(time.reached).0 + skipped,
+            false => self.applied.index.0 + 1,
+        };
         self.applied.term.0 += 1;
         state.begin(self.applied.index, self.applied.clock);
         let sessions: Vec<_> = self.sessions.iter().collect();
@@ -122,9 +137,10 @@ impl<S: Store> Machine<S> {
             if members.cluster.id != Some(id) {
                 members.reset_version();
             }
-            members.metadata.is_rejoining = away_ms.is_some();
+            members.metadata.is_rejoining = rejoins;
             members.save_metadata(&mut state)?;
         }
+        members.begin_generation(time.generation, &mut state);
         members.cluster.renew_id(id, &mut state);
         self.applied.conf_state = ConfState::of_voters([initial_member]);
         self.reaper.run(reaper::share(0, &self.members.limits), &mut state)?;
@@ -168,7 +184,7 @@ pub fn members_after(
 mod tests {
     use super::*;
     use crate::{
-        Addresses, CallId, Change, Command, DirectoryId, Index, MemStore, Outcome, Proposal, Proposals, Seq,
+        Addresses, CallId, Change, Command, DirectoryId, MemStore, Outcome, Proposal, Proposals, Seq,
         SessionKind, Term, WriteId, WriteKind, verify,
     };
 
@@ -219,7 +235,9 @@ mod tests {
         let before = machine.applied().clone();
 
         assert_eq!(
-            machine.begin_cluster(ClusterId(2), SlotRange::ALL, Pins::default(), 0).unwrap(),
+            machine
+                .begin_cluster(ClusterId(2), SlotRange::ALL, Pins::default(), RecoveryTime::default())
+                .unwrap(),
             NodeId(5),
             "4 has joined before"
         );

@@ -8,7 +8,8 @@ use bytes::Bytes;
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use crate::{
-    Addresses, ClusterTime, DecodeError, DirectoryId, Index, NodeId, Reader, StoreError,
+    Addresses, ClusterTime, DecodeError, DirectoryId, FeatureLevel, Generation, Index, NodeId, Reader,
+    StoreError,
     codec::{Decoder, Encoding, put_list, put_varint},
     data::overlay::Overlay,
     store::{
@@ -28,6 +29,8 @@ pub struct Shard {
     pub index: Index,
     /// The servers that clients may use, by id. Empty after a restore.
     pub servers: Vec<ShardServer>,
+    /// The generation that `index` and `servers` belong to.
+    pub generation: Generation,
 }
 
 /// The place where a shard's log branches off its parent's. All zero for shard 0.
@@ -54,6 +57,21 @@ pub struct ShardServer {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ShardRecords(BTreeMap<ShardId, Shard>);
 
+impl Shard {
+    /// Returns a key by which a newer record of a shard sorts after an older one.
+    ///
+    /// A recovery skips log indexes, so the index alone ranks it above the servers that it has
+    /// replaced. But a second recovery may start from older data than the first.
+    pub fn rank(&self) -> (Generation, Index) {
+        (self.generation, self.index)
+    }
+
+    /// Returns the record without the fields that a feature level lacks.
+    pub fn at_level(self, level: FeatureLevel) -> Shard {
+        if level.rules().records_generations { self } else { Shard { generation: Generation(0), ..self } }
+    }
+}
+
 impl ShardRecords {
     pub(super) fn load(reader: &dyn Reader) -> Result<ShardRecords, StoreError> {
         let mut records = BTreeMap::new();
@@ -78,10 +96,10 @@ impl ShardRecords {
         self.0.insert(shard.id, shard);
     }
 
-    /// Keeps only the names and origins, because a restored cluster has new servers.
+    /// Keeps only the names, origins and generations, because a restored cluster has new servers.
     pub(super) fn forget_servers(&mut self, state: &mut Overlay<'_>) {
-        for Shard { id, origin, .. } in std::mem::take(&mut self.0).into_values() {
-            self.put(Shard { id, origin, ..Shard::default() }, state);
+        for Shard { id, origin, generation, .. } in std::mem::take(&mut self.0).into_values() {
+            self.put(Shard { id, origin, generation, ..Shard::default() }, state);
         }
     }
 }
@@ -104,9 +122,26 @@ impl Encoding for Shard {
             server.directory.write(out);
             server.addresses.write(out);
         });
+        if self.generation > Generation(0) {
+            put_varint(out, self.generation.0);
+        }
     }
 
     fn read(from: &mut Decoder) -> Result<Shard, DecodeError> {
+        let shard = Shard::read_without_generation(from)?;
+        if from.remaining() == 0 { Ok(shard) } else { shard.read_generation(from) }
+    }
+}
+
+impl Shard {
+    pub(super) fn read_generation(self, from: &mut Decoder) -> Result<Shard, DecodeError> {
+        match from.varint()? {
+            0 => Err(DecodeError::Invalid("generation 0 must be omitted")),
+            generation => Ok(Shard { generation: Generation(generation), ..self }),
+        }
+    }
+
+    pub(super) fn read_without_generation(from: &mut Decoder) -> Result<Shard, DecodeError> {
         const SERVER_BYTES_MIN: usize = 1 + 16 + 2;
         Ok(Shard {
             id: ShardId(Slot::read(from)?),
@@ -120,6 +155,7 @@ impl Encoding for Shard {
                     addresses: Addresses::read(from)?,
                 })
             })?,
+            generation: Generation(0),
         })
     }
 }

@@ -274,7 +274,9 @@ fn plan(
 fn commit(split: &Split, origin: Origin, members: &mut Members, state: &mut Overlay<'_>) {
     let (lower, _) = members.slots.split(split.at).expect("`plan` has checked the slot");
     let servers = members.servers(|node, _| split.servers.contains(&node));
-    members.shards.put(Shard { id: ShardId(split.at), origin, index: origin.cut, servers }, state);
+    let generation = members.generation();
+    let child = Shard { id: ShardId(split.at), origin, index: origin.cut, servers, generation };
+    members.shards.put(child.at_level(members.limits.level), state);
     members.keep_slots(lower, state);
     for node in &split.servers {
         members.change(*node, state, |member| member.leaving = true);
@@ -284,7 +286,7 @@ fn commit(split: &Split, origin: Origin, members: &mut Members, state: &mut Over
 
 fn bootstrap(split: &Split, origin: Origin, members: &mut Members, state: &mut Overlay<'_>) {
     let (_, upper) = members.slots.split(split.at).expect("`plan` has checked the slot");
-    let parent = members.own_shard(origin.cut);
+    let parent = members.own_shard(origin.cut).at_level(members.limits.level);
     members.shards.put(parent, state);
     members.shards.put(Shard { id: upper.shard(), origin, ..Shard::default() }, state);
     members.keep_slots(upper, state);

@@ -78,6 +78,7 @@ pub(crate) const DROPPED_INDEX: u8 = 0x22;
 pub(crate) const BACKFILL_PAUSE: u8 = 0x23;
 // 0x24 is reserved, because development versions of 0.2.0 may have left a record there.
 pub(crate) const CONSISTENCY: u8 = 0x25;
+pub(crate) const LINEAGE: u8 = 0x28;
 
 /// Length of a head record's store key before the user key.
 const HEAD_PREFIX_BYTES: usize = 1 + 1 + 6;

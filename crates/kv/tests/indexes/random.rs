@@ -254,7 +254,10 @@ impl Run {
             }
         }
         self.group.machine = open(MemStore::from_pairs(pairs).unwrap());
-        self.group.machine.begin_cluster(ClusterId(7), SlotRange::ALL, Default::default(), 0).unwrap();
+        self.group
+            .machine
+            .begin_cluster(ClusterId(7), SlotRange::ALL, Default::default(), Default::default())
+            .unwrap();
         self.replica = open(self.group.machine.store().clone());
         self.seen.insert("restore");
     }

@@ -168,6 +168,7 @@ impl Shard {
             self.sessions.close_all();
         }
         self.pool.step(now, input);
+        self.leave_predecessors();
         let mut map = None;
         while let Some(event) = self.pool.next_event() {
             match event {

@@ -45,6 +45,7 @@ impl Replica {
                 transfer: if self.wants_metadata() { Transfer::Wanted } else { Transfer::None },
             },
             others: self.members.shards().cloned().collect(),
+            is_superseded: self.is_superseded,
         })
     }
 
@@ -55,6 +56,12 @@ impl Replica {
 
     pub(super) fn on_gossip(&mut self, gossip: &Gossip) {
         if gossip.cluster.is_none() || gossip.cluster != self.members.cluster.id {
+            return;
+        }
+        if self.reveals_successor(gossip) {
+            self.on_superseded();
+        }
+        if self.is_superseded || self.is_from_predecessor(gossip) {
             return;
         }
         let wants_metadata = self.wants_metadata();
@@ -116,15 +123,18 @@ impl Replica {
     }
 
     /// Proposes a shard's record, in place of an older proposal that has no outcome yet.
-    fn propose_record(&mut self, shard: &Shard) {
+    fn propose_record(&mut self, shard: Shard) {
         if self.leader().is_some() && !self.requests.is_stopping() {
             self.requests
                 .withdraw_changes(|older| matches!(older, Change::RecordShard(old) if old.id == shard.id));
-            self.requests.propose_change(Change::RecordShard(Box::new(shard.clone())));
+            self.requests.propose_change(Change::RecordShard(Box::new(shard)));
         }
     }
 
     pub(super) fn gossip_if_due(&mut self) {
+        if self.is_superseded {
+            return self.remind_members();
+        }
         let addresses = self.sharding.due_addresses(&self.members, &self.config, self.now);
         self.send_gossip(addresses.into_iter().map(Recipient::Address).collect());
         if self.now.is_multiple_of(REMINDER_TICKS) {

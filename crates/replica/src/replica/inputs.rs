@@ -9,7 +9,7 @@ use raft::{SnapshotStatus, StateRole, eraftpb::EntryType};
 use super::Replica;
 use crate::{
     Message, MessageKind, SnapshotMeta, convert,
-    io::{Answer, LogRead, NotExecuted, Output},
+    io::{Answer, LogRead, NotExecuted, Outage, Output},
     requests::GiveUp,
 };
 
@@ -309,7 +309,7 @@ impl Replica {
     pub(super) fn on_removed(&mut self) {
         self.leadership.on_removal_claimed(self.now);
         if self.is_removed() {
-            self.give_up(GiveUp::Removed);
+            self.give_up(GiveUp::OutOfService(Outage::Removed));
         }
     }
 
@@ -326,7 +326,7 @@ impl Replica {
         self.give_up(GiveUp::Stopping);
     }
 
-    fn give_up(&mut self, why: GiveUp) {
+    pub(super) fn give_up(&mut self, why: GiveUp) {
         self.requests.give_up(why, &mut self.answers);
         self.sharding.give_up(why, &self.members, &mut self.answers);
         self.read_index.reads.give_up(why, &mut self.answers);

@@ -52,6 +52,8 @@ impl Replica {
             // The member may find a leader before the request's deadline.
             Outage::CutOff => false,
             Outage::Outvoted => uses_data(&request),
+            // A backup begins with a barrier.
+            Outage::Superseded => request.command() != Some(&Command::barrier()),
             Outage::Removed | Outage::DiskFull => true,
         };
         if let Some(outage) = self.outage().filter(prevents) {

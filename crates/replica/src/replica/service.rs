@@ -20,6 +20,7 @@ impl Replica {
     /// service.
     pub fn outage(&self) -> Option<Outage> {
         match () {
+            () if self.is_superseded => Some(Outage::Superseded),
             () if self.is_removed() => Some(Outage::Removed),
             () if self.drops_entries() => Some(Outage::DiskFull),
             () if self.outvoted_until.is_some_and(|until| self.now < until) => Some(Outage::Outvoted),

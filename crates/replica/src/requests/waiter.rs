@@ -30,18 +30,14 @@ pub(crate) struct Waiter {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GiveUp {
     /// The deadlines up to tick `now` have passed.
-    TimedOut {
-        now: u64,
-    },
+    TimedOut { now: u64 },
     /// The deadlines up to tick `now` have passed, but a long write is delaying the outcomes. So
     /// proposed requests end only if their deadline is no later than the tick `proposed`.
-    LongWrite {
-        now: u64,
-        proposed: u64,
-    },
+    LongWrite { now: u64, proposed: u64 },
     /// The server stops.
     Stopping,
-    Removed,
+    /// The server will serve no more requests.
+    OutOfService(Outage),
 }
 
 impl GiveUp {
@@ -49,7 +45,7 @@ impl GiveUp {
     pub(crate) fn ends(self, deadline: u64) -> bool {
         match self {
             GiveUp::TimedOut { now } | GiveUp::LongWrite { now, .. } => deadline <= now,
-            GiveUp::Stopping | GiveUp::Removed => true,
+            GiveUp::Stopping | GiveUp::OutOfService(_) => true,
         }
     }
 
@@ -58,14 +54,14 @@ impl GiveUp {
         Answer::NotExecuted(match self {
             GiveUp::TimedOut { .. } | GiveUp::LongWrite { .. } => NotExecuted::NoMajority,
             GiveUp::Stopping => NotExecuted::Stopping,
-            GiveUp::Removed => NotExecuted::OutOfService(Outage::Removed),
+            GiveUp::OutOfService(outage) => NotExecuted::OutOfService(outage),
         })
     }
 
     fn unknown(self) -> Answer {
         Answer::Unknown(match self {
             GiveUp::TimedOut { .. } | GiveUp::LongWrite { .. } => Unknown::TimedOut,
-            GiveUp::Stopping | GiveUp::Removed => Unknown::Stopping,
+            GiveUp::Stopping | GiveUp::OutOfService(_) => Unknown::Stopping,
         })
     }
 }

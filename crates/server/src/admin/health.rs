@@ -37,6 +37,9 @@ pub(super) async fn readyz(service: &Service, query: Option<&str>) -> Page {
     if service.core.notices().borrow().outage == Some(Outage::Outvoted) && query != Some("exclude=mismatch") {
         return unavailable(reply::outage(Outage::Outvoted));
     }
+    if service.core.is_superseded() {
+        return unavailable(reply::outage(Outage::Superseded));
+    }
     if service.core.status().is_draining {
         return unavailable("this server is stopping");
     }

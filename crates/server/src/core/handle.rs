@@ -307,6 +307,11 @@ impl CoreHandle {
         self.shared.status.lock().clone()
     }
 
+    /// Whether a later recovery or restore has replaced this server's shard.
+    pub fn is_superseded(&self) -> bool {
+        self.notices().borrow().outage == Some(pontoon_replica::Outage::Superseded)
+    }
+
     pub(crate) fn metrics(&self) -> &Metrics {
         &self.shared.metrics
     }

@@ -87,6 +87,9 @@ impl Diagnostics {
 
     /// Returns the leader's current verdict. Without its answer, the cluster is unhealthy.
     pub(crate) async fn health(&self) -> Health {
+        if self.core.is_superseded() {
+            return Health::without_leader("a later recovery or restore has superseded these servers");
+        }
         if let Some(health) = health::of_leader(&self.core, &self.settings) {
             return health;
         }
@@ -143,7 +146,7 @@ impl Diagnostics {
             archive: archive.as_ref(),
             consistency: consistency.as_ref(),
         };
-        let problems = case.examine();
+        let problems = if self.core.is_superseded() { vec![case.superseded()] } else { case.examine() };
         let seconds = frames.first().map_or(0, |first| first.at.elapsed().as_secs());
         let cluster_id = self.core.members().cluster.id.map(|id| id.to_string());
         Diagnosis { cluster_id, server, seconds, health, members, consistency, problems }

@@ -97,6 +97,16 @@ impl Case<'_> {
         Problem::distinct(found)
     }
 
+    /// Returns the only problem that matters on a server that has a successor.
+    pub(crate) fn superseded(&self) -> Problem {
+        let sentence = format!(
+            "Server {} no longer serves clients, because a later recovery or restore has replaced it. Back \
+             it up if it has writes that you need. Then stop it, and move its data aside.",
+            self.own
+        );
+        Problem::new(Cause::Superseded, sentence, self.pontoon("backup old.backup --accept-loss"))
+    }
+
     fn member(&self, server: u64) -> Option<&Member> {
         self.members.iter().find(|member| member.id == server)
     }

@@ -1,8 +1,8 @@
 //! Describes this server and the members in the types of the admin API.
 
 use pontoon_admin::{
-    Consistency, CrossSlot, DatabaseStatus, Eviction, ExpiryStream, Member, MemberRole, Role, Schedule,
-    ServerStatus, Split, SplitPhase, Upgrade,
+    Consistency, CrossSlot, DatabaseStatus, Eviction, ExpiryStream, Member, MemberRole, OtherShard, Role,
+    Schedule, ServerStatus, Split, SplitPhase, Upgrade,
 };
 use pontoon_kv::{ClusterMode, ConfState, Database, EvictionPolicy, MemberPurpose, NodeId};
 
@@ -47,6 +47,13 @@ pub(crate) fn of_server(core: &CoreHandle, settings: &Settings) -> ServerStatus 
         feature_level_max: settings.build.levels.highest.0,
         metadata_version: records.metadata.version.0,
         is_rejoining: records.metadata.is_rejoining,
+        generation: records.generation().0,
+        is_superseded: core.is_superseded(),
+        other_shards: Vec::from_iter(records.shards().map(|shard| OtherShard {
+            shard: shard.id.0.number(),
+            generation: shard.generation.0,
+            index: shard.index.0,
+        })),
         upgrade: match records.next_level() {
             None => Upgrade::None,
             Some((_, unaware)) if unaware.is_empty() => Upgrade::Ready,

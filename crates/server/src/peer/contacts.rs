@@ -22,6 +22,9 @@ pub(super) async fn run(context: Arc<Context>, contacts: Vec<String>, wanted: Op
     let own = context.identity.addresses.peer.clone();
     loop {
         tokio::time::sleep(RETRY_PAUSE).await;
+        if context.sink.is_superseded() {
+            return;
+        }
         // The list may contain this server.
         for contact in contacts.iter().filter(|contact| **contact != own && !context.sink.knows_leader()) {
             match introduce(&context, contact, wanted).await {

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use pontoon_kv::GroupId;
+use pontoon_kv::{FeatureLevel, GroupId};
 use pontoon_replica::{Gossip, Input, Recipient};
 use pontoon_wire::{
     handshake::{HandshakeError, Purpose},
@@ -41,6 +41,8 @@ pub(super) struct Outbox(Mutex<BTreeMap<String, watch::Sender<Box<Gossip>>>>);
 pub(super) struct Exchange {
     frames: FrameReader,
     socket: WriteHalf,
+    /// The highest feature level that the other side can decode.
+    level: FeatureLevel,
 }
 
 impl Outbox {
@@ -82,7 +84,7 @@ async fn ask(context: Arc<Context>, address: String, mut newest: watch::Receiver
     }
 }
 
-async fn ask_once(
+pub(super) async fn ask_once(
     context: &Context,
     address: &str,
     connection: Option<Exchange>,
@@ -125,11 +127,16 @@ pub(super) async fn answer(context: &Context, connection: Connection) -> Result<
 
 impl Exchange {
     pub(super) fn new(connection: Connection) -> Exchange {
+        let level = connection.peer.build.levels.highest;
         let (frames, socket) = connection.into_frames(Decoder::new(MESSAGE_BYTES_MAX as usize));
-        Exchange { frames, socket }
+        Exchange { frames, socket, level }
     }
 
     pub(super) async fn send(&mut self, body: Body) -> Result<(), ConnectionError> {
+        let body = match body {
+            Body::Gossip(gossip) => Body::Gossip(Box::new(gossip.at_level(self.level))),
+            body => body,
+        };
         let mut out = BytesMut::new();
         encode(&Frame { group: GroupId(0), body }, &mut out);
         while !out.is_empty() {

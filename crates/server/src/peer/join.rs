@@ -16,7 +16,7 @@ use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use pontoon_kv::{Change, DirectoryId, GroupId, MemberPurpose, Members, NodeId};
-use pontoon_replica::{Input, Topology};
+use pontoon_replica::{Input, Outage, Topology};
 use pontoon_resp::cluster::ShardId;
 use pontoon_wire::{
     handshake::{Identity, Peer, Place, Purpose},
@@ -153,6 +153,9 @@ async fn admit(
 ) -> Result<NodeId, String> {
     let Peer { directory, addresses, build, place, .. } = peer;
     let result = async {
+        if context.sink.is_superseded() {
+            return Err(pontoon_connection::reply::outage(Outage::Superseded).to_string());
+        }
         check_secret(context)?;
         let purpose = check_place(place, members)?;
         check_address(context, &addresses.peer, source).await?;

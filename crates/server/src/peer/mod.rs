@@ -35,6 +35,7 @@ mod routes;
 mod sender;
 mod sink;
 mod snapshot_transfer;
+mod successors;
 
 use std::{
     collections::BTreeMap,
@@ -120,12 +121,6 @@ struct Shared {
     snapshots: Mutex<BTreeMap<(GroupId, NodeId), AbortHandle>>,
 }
 
-/// Derives a server's cluster and shard from its member records.
-pub(crate) fn place_of(members: &Members) -> Place {
-    let shard = (!members.is_empty()).then(|| members.slots.shard());
-    Place { cluster_id: members.cluster.id, shard, ..Place::default() }
-}
-
 /// Listens for members at this address. [`Peers::start`] accepts their connections.
 ///
 /// # Errors
@@ -191,6 +186,11 @@ impl Peers {
     /// Fails if a server at one of these addresses has the data of another cluster.
     pub(crate) async fn check_rivals(&self, contacts: &[String]) -> Result<(), rivals::Rival> {
         rivals::check(&self.shared.context, contacts).await
+    }
+
+    /// Looks for a later recovery or restore of this shard, for up to a second.
+    pub(crate) async fn look_for_successor(&self, contacts: &[String]) {
+        successors::ask_all(&self.shared.context, contacts).await;
     }
 
     /// Returns a channel that gets the reason when a member refuses this server, because the
@@ -362,7 +362,7 @@ impl Context {
     fn identity(&self) -> Identity {
         let log_end = Index(self.log_end.load(Ordering::Relaxed));
         let members = self.routes.members.borrow();
-        let place = if members.is_empty() { self.identity.place } else { place_of(&members) };
+        let place = if members.is_empty() { self.identity.place } else { Place::of(&members) };
         Identity { log_end, place, ..self.identity.clone() }
     }
 

@@ -15,6 +15,7 @@ use tokio::{task::JoinSet, time::sleep};
 use super::{
     Context,
     connection::{Connection, ConnectionError},
+    successors,
 };
 
 /// Pause between two checks of a running server.
@@ -44,26 +45,29 @@ pub(super) async fn check(context: &Context, contacts: &[String]) -> Result<(), 
     contacts.iter().map(ask).collect::<JoinSet<_>>().join_all().await.into_iter().collect()
 }
 
-/// Repeats the check while this server is the only member. It only logs a rival: both may have
-/// acknowledged writes by now, so the operator must choose.
+/// Repeats the check while this server is the only member. It only logs a rival that isn't its
+/// successor: both may have acknowledged writes by now, so the operator must choose.
 pub(super) async fn watch(context: Arc<Context>, contacts: Vec<String>) {
-    loop {
+    while !context.sink.is_superseded() {
         sleep(WATCH_PAUSE).await;
         let is_alone = context.routes.members.borrow().iter().count() == 1;
         if is_alone && let Err(reason) = check(&context, &contacts).await {
             tracing::error!(%reason, "detected a second cluster");
+            successors::ask_contacts(&context, &contacts).await;
         }
     }
 }
 
 /// Tells the doctor if a refused connection came from the cluster that this one has replaced, whose
-/// servers keep dialing their former members. The claim can't be authenticated, because a promotion
-/// changes the secret, so it only ever causes a warning.
+/// servers keep dialing their former members unless they can authenticate their successor. A
+/// promotion changes the secret, so the claim only ever causes a warning.
 pub(super) fn note_predecessor(context: &Context, error: &ConnectionError, address: IpAddr) {
-    if let ConnectionError::Handshake(HandshakeError::Cluster { ours, theirs }) = error
-        && succeeds(ours, theirs)
-        && let Some(core) = context.sink.core()
-    {
+    let is_older = match error {
+        ConnectionError::Handshake(HandshakeError::Cluster { ours, theirs }) => succeeds(ours, theirs),
+        ConnectionError::Handshake(HandshakeError::Generation { ours, theirs }) => theirs < ours,
+        _ => false,
+    };
+    if is_older && let Some(core) = context.sink.core() {
         core.metrics().predecessors.add(address.to_canonical().to_string());
     }
 }

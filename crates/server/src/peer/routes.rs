@@ -234,7 +234,7 @@ impl Context {
         self.close_routes(|node| members.has_removed(node) || is_replaced(node));
     }
 
-    fn close_routes(&self, is_closed: impl Fn(NodeId) -> bool) {
+    pub(super) fn close_routes(&self, is_closed: impl Fn(NodeId) -> bool) {
         let mut routes = self.routes.routes.write();
         for (_, removed) in routes.extract_if(.., |node, _| is_closed(*node)) {
             removed.links().iter().for_each(|link| link.receiver.close());

@@ -23,6 +23,7 @@ use super::{
     connection::{ATTEMPT_TIMEOUT, Connection, ConnectionError, FrameReader},
     routes::Link,
     sink::deliver,
+    successors,
 };
 use crate::net::buffer;
 
@@ -257,6 +258,9 @@ impl Sender {
                 Err(error) => Err(error),
             };
             let Err(error) = ended else { return };
+            if matches!(error, ConnectionError::Handshake(_)) {
+                successors::ask_member(&self.context, &self.route).await;
+            }
             self.log_failure(&error);
             if matches!(&error, ConnectionError::Handshake(HandshakeError::Refused(refusal))
                 if refusal.code == RefusalCode::Removed)

@@ -25,6 +25,11 @@ pub trait PeerSink: Send + Sync + 'static {
     /// Whether this server knows of a leader. This turns false soon after quorum is lost.
     fn knows_leader(&self) -> bool;
 
+    /// Whether a later recovery or restore has replaced this server's shard.
+    fn is_superseded(&self) -> bool {
+        self.core().is_some_and(CoreHandle::is_superseded)
+    }
+
     /// The core that serves pub/sub feeds and forwarded changes for other shards. With `None`, such
     /// connections are closed.
     fn core(&self) -> Option<&CoreHandle> {

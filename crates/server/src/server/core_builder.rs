@@ -13,13 +13,14 @@ use pontoon_storage::{
     DirectoryWatch, Log, StateStore,
     state::{StateHandle, View},
 };
+use pontoon_wire::handshake::Place;
 use tokio::sync::Notify;
 
 use super::recovery::Recovered;
 use crate::{
     Settings,
     core::{CoreHandle, Event, Inbox, memory::Pacer},
-    peer::{self, Peers},
+    peer::Peers,
     settings::{GROUP, LOG_BYTES_DEFAULT, MemoryCheck},
     workers::{
         Applier, ApplyWatch, Checker, ComparedView, Core, DiskDelay, DiskProbe, DiskThreads, DiskTimeout,
@@ -37,6 +38,7 @@ const LOW_PER_LOG: u64 = 8;
 
 /// The parts of a server from which its core is built.
 pub(super) struct CoreBuilder {
+    pub(super) is_superseded: bool,
     pub(super) apply_watch: Arc<ApplyWatch>,
     pub(super) inbox: Inbox,
     pub(super) events: Receiver<Event>,
@@ -65,7 +67,10 @@ impl CoreBuilder {
         self.handle.publish_members(machine.members().clone());
         self.peers.set_members(machine.members());
         replica.step(Input::Members(machine.members().clone()));
-        let shard = peer::place_of(machine.members()).shard;
+        if self.is_superseded {
+            replica.step(Input::Superseded);
+        }
+        let shard = Place::of(machine.members()).shard;
         let disk_threads = self.start_disk_threads(&spawner, settings, log, machine, &disks)?;
         let CoreBuilder { inbox, events, handle, peers, fatal, apply_watch, .. } = self;
         let next_tick = Instant::now() + settings.tick;

@@ -142,7 +142,12 @@ impl Newcomer<'_> {
         // A new server has no node id yet, and gets the cluster's name from the members.
         let node = NodeId(0);
         let cluster = String::new();
-        let place = Place { cluster_id: None, shard: self.settings.shard, joins_as: self.settings.purpose };
+        let place = Place {
+            cluster_id: None,
+            shard: self.settings.shard,
+            joins_as: self.settings.purpose,
+            lineage: None,
+        };
         let new = Identity {
             node,
             cluster,

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     core::{CommittedEntries, CoreHandle, CoreLoop, Event, InTransit, Turn, handle::unix_ms},
-    peer::{Peers, place_of},
+    peer::Peers,
     stats::{ledger::Executor, trace::Position},
 };
 
@@ -257,7 +257,7 @@ impl Core {
             let phase = members.split_phase();
             tracing::info!(%slots, phase, "split phase changed");
         }
-        self.shard = place_of(members).shard;
+        self.shard = pontoon_wire::handshake::Place::of(members).shard;
         self.peers.set_members(members);
         self.handle.publish_members(members.clone());
     }

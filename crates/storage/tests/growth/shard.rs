@@ -95,7 +95,7 @@ impl Shard {
         drop(machine);
         let survivor = StoppedServer::open(&directory.join("data"), GROUP).unwrap();
         *self = Shard::bootstrap(self.options, |data| {
-            new_cluster::recover(survivor, None, None, new_cluster::Target::Empty(data), GROUP)
+            new_cluster::recover(survivor, Default::default(), new_cluster::Target::Empty(data), GROUP)
         });
     }
 

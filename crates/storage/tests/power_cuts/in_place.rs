@@ -84,7 +84,7 @@ fn fill(data: &Path) {
 fn recover(data: &Path, again: bool) {
     let directory = InPlace::lock(data, again).unwrap();
     let survivor = StoppedServer::open_in_place(&directory, GROUP).unwrap();
-    new_cluster::recover(survivor, None, None, Target::InPlace(directory), GROUP).unwrap();
+    new_cluster::recover(survivor, Default::default(), Target::InPlace(directory), GROUP).unwrap();
 }
 
 /// The head records of the flushed state.

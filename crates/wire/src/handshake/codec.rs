@@ -111,6 +111,7 @@ pub(super) fn encode(part: &Part, out: &mut BytesMut) {
             out.put_u64_le(hello.log_end.0);
             hello.place.encode(out);
             put_revisions(&hello.build.revisions, out);
+            hello.place.encode_lineage(out);
             out.put_slice(&hello.unknown);
         }
         Part::Proof { mac } => {
@@ -196,8 +197,9 @@ fn decode_hello(mut contents: Bytes, ours: &Build) -> Result<Hello, HandshakeErr
     let addresses = Addresses { peer: text(&mut contents)?, client: text(&mut contents)? };
     let cluster = text(&mut contents)?;
     let log_end = Index(contents.try_get_u64_le().map_err(|_| SHORT)?);
-    let place = Place::decode(&mut contents).ok_or(HandshakeError::Malformed("an unknown shard"))?;
+    let mut place = Place::decode(&mut contents).ok_or(HandshakeError::Malformed("an unknown shard"))?;
     build.revisions = revisions(&mut contents).ok_or(SHORT)?;
+    place.decode_lineage(&mut contents);
     Ok(Hello {
         build,
         role,

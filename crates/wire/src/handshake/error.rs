@@ -1,6 +1,6 @@
 //! The ways in which a handshake can fail.
 
-use pontoon_kv::NodeId;
+use pontoon_kv::{Generation, NodeId};
 use pontoon_resp::cluster::ShardId;
 
 use super::{Build, Refusal, RefusalCode};
@@ -46,6 +46,17 @@ pub enum HandshakeError {
         ours: ShardId,
         /// The other server's shard.
         theirs: ShardId,
+    },
+    /// The servers come from different recoveries or restores of their shard.
+    #[error(
+        "the other server has generation {theirs}, but this server has generation {ours}: a recovery or \
+         restore has replaced the lower one, so move its data aside"
+    )]
+    Generation {
+        /// This server's generation.
+        ours: Generation,
+        /// The other server's generation.
+        theirs: Generation,
     },
     /// The address led to a different member than the initiator intended.
     #[error(
@@ -97,6 +108,9 @@ impl HandshakeError {
                 HandshakeError::Cluster { ours: theirs, theirs: ours }
             }
             HandshakeError::Shard { ours, theirs } => HandshakeError::Shard { ours: theirs, theirs: ours },
+            HandshakeError::Generation { ours, theirs } => {
+                HandshakeError::Generation { ours: theirs, theirs: ours }
+            }
             error => error,
         }
         .to_string();

@@ -1,7 +1,7 @@
-//! The cluster id and shard that a server announces in its Hello.
+//! The cluster id, shard and lineage that a server announces in its Hello.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use pontoon_kv::{ClusterId, MemberPurpose};
+use pontoon_kv::{ClusterId, Generation, Lineage, MemberPurpose, Members};
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use super::{HandshakeError, Purpose};
@@ -21,9 +21,28 @@ pub struct Place {
     pub shard: Option<ShardId>,
     /// The purpose for which a new server is joining. The slot of a split is sent as `shard`.
     pub joins_as: MemberPurpose,
+    /// The shard's lineage, or `None` if the server doesn't know it or hasn't started to serve.
+    pub lineage: Option<Lineage>,
 }
 
 impl Place {
+    /// Derives a server's place from its member records.
+    pub fn of(members: &Members) -> Place {
+        let shard = (!members.is_empty()).then(|| members.slots.shard());
+        Place { cluster_id: members.cluster.id, shard, lineage: members.lineage(), ..Place::default() }
+    }
+
+    /// Whether this server comes from a later recovery or restore of the other server's shard, or of
+    /// its whole cluster.
+    pub fn supersedes(self, other: Place) -> bool {
+        let Some((new, old)) = self.lineage.zip(other.lineage) else { return false };
+        let is_related = match self.cluster_id == other.cluster_id {
+            true => self.shard == other.shard,
+            false => new.first_id == old.first_id,
+        };
+        is_related && new.generation > old.generation
+    }
+
     /// Checks that the two servers may have a connection with this purpose.
     pub(super) fn check(self, theirs: Place, purpose: Purpose) -> Result<(), HandshakeError> {
         if purpose.crosses_shards() {
@@ -38,6 +57,12 @@ impl Place {
         match (self.shard, theirs.shard) {
             (Some(ours), Some(theirs)) if ours != theirs && purpose != Purpose::Join => {
                 Err(HandshakeError::Shard { ours, theirs })
+            }
+            // Two recoveries may have the same cluster name and member ids.
+            _ if let Some((ours, theirs)) = self.lineage.zip(theirs.lineage)
+                && ours.generation != theirs.generation =>
+            {
+                Err(HandshakeError::Generation { ours: ours.generation, theirs: theirs.generation })
             }
             _ => Ok(()),
         }
@@ -57,6 +82,21 @@ impl Place {
         if let Some(shard) = self.shard {
             out.put_u16_le(shard.0.number());
         }
+    }
+
+    /// Appends the lineage, which comes last in a Hello, because 0.3.0 ignores what follows there.
+    pub(super) fn encode_lineage(self, out: &mut BytesMut) {
+        if let Some(Lineage { first_id, generation }) = self.lineage {
+            out.put_u64_le(first_id.0);
+            out.put_u64_le(generation.0);
+        }
+    }
+
+    pub(super) fn decode_lineage(&mut self, from: &mut Bytes) {
+        self.lineage = (from.len() >= 16).then(|| Lineage {
+            first_id: ClusterId(from.get_u64_le()),
+            generation: Generation(from.get_u64_le()),
+        });
     }
 
     pub(super) fn decode(from: &mut Bytes) -> Option<Place> {

@@ -4,6 +4,9 @@ use bytes::{Buf, BufMut, Bytes};
 use pontoon_kv::{ClusterId, Encoding, Index, MetadataVersion, NodeId, Shard, Slot};
 use pontoon_replica::{Gossip, MetadataGossip, Readiness, Transfer};
 
+const REJOINING: u8 = 1;
+const SUPERSEDED: u8 = 2;
+
 pub(super) fn encode(gossip: &Gossip) -> Vec<u8> {
     let mut out = Vec::new();
     let (readiness, stopped_at) = match gossip.readiness {
@@ -18,17 +21,17 @@ pub(super) fn encode(gossip: &Gossip) -> Vec<u8> {
     }
     out.put_u8(readiness);
     out.extend(stopped_at.into_iter().flat_map(u64::to_le_bytes));
-    encode_metadata(&gossip.metadata, &mut out);
+    encode_metadata(&gossip.metadata, gossip.is_superseded, &mut out);
     for shard in [&gossip.shard].into_iter().chain(&gossip.others) {
         put_part(&shard.encode(), &mut out);
     }
     out
 }
 
-fn encode_metadata(metadata: &MetadataGossip, out: &mut Vec<u8>) {
+fn encode_metadata(metadata: &MetadataGossip, is_superseded: bool, out: &mut Vec<u8>) {
     out.put_u64_le(metadata.version.0);
     out.put_u16_le(metadata.last_slot.number());
-    out.put_u8(metadata.is_rejoining.into());
+    out.put_u8((u8::from(metadata.is_rejoining) * REJOINING) | (u8::from(is_superseded) * SUPERSEDED));
     match &metadata.transfer {
         Transfer::None => out.put_u8(0),
         Transfer::Wanted => out.put_u8(1),
@@ -61,27 +64,28 @@ pub(super) fn decode(mut body: Bytes) -> Option<Gossip> {
         2 => Readiness::Stopped(Index(body.try_get_u64_le().ok()?)),
         _ => return None,
     };
-    let metadata = decode_metadata(&mut body)?;
+    let (metadata, is_superseded) = decode_metadata(&mut body)?;
     let shard = decode_shard(&mut body)?;
     let mut others = Vec::new();
     while !body.is_empty() {
         others.push(decode_shard(&mut body)?);
     }
-    Some(Gossip { cluster, from, shard, leader, cut, readiness, metadata, others })
+    Some(Gossip { cluster, from, shard, leader, cut, readiness, metadata, others, is_superseded })
 }
 
-fn decode_metadata(body: &mut Bytes) -> Option<MetadataGossip> {
-    Some(MetadataGossip {
-        version: MetadataVersion(body.try_get_u64_le().ok()?),
-        last_slot: Slot::new(body.try_get_u16_le().ok()?)?,
-        is_rejoining: body.try_get_u8().ok().filter(|flag| *flag <= 1)? == 1,
-        transfer: match body.try_get_u8().ok()? {
-            0 => Transfer::None,
-            1 => Transfer::Wanted,
-            2 => Transfer::Copy(take_part(body)?),
-            _ => return None,
-        },
-    })
+/// Also returns whether the sender is superseded, which shares a byte with the metadata.
+fn decode_metadata(body: &mut Bytes) -> Option<(MetadataGossip, bool)> {
+    let version = MetadataVersion(body.try_get_u64_le().ok()?);
+    let last_slot = Slot::new(body.try_get_u16_le().ok()?)?;
+    let flags = body.try_get_u8().ok().filter(|flags| flags & !(REJOINING | SUPERSEDED) == 0)?;
+    let transfer = match body.try_get_u8().ok()? {
+        0 => Transfer::None,
+        1 => Transfer::Wanted,
+        2 => Transfer::Copy(take_part(body)?),
+        _ => return None,
+    };
+    let is_rejoining = flags & REJOINING != 0;
+    Some((MetadataGossip { version, last_slot, is_rejoining, transfer }, flags & SUPERSEDED != 0))
 }
 
 fn decode_shard(body: &mut Bytes) -> Option<Shard> {

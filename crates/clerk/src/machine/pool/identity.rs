@@ -4,12 +4,20 @@
 //! If the options don't specify the id, the pool waits until every configured server has answered
 //! or failed. If the answers disagree, the pool fails permanently, because asking again would pin
 //! whichever cluster happened to be up.
+//!
+//! A recovered shard keeps its cluster's id, so the pool also checks each server's generation.
 
-use pontoon_resp::{ErrorCode, Reply};
+use pontoon_resp::{ErrorCode, Reply, Standing};
 use tracing::{error, warn};
 
-use super::{Pool, server::ServerState};
+use super::{
+    Pool,
+    members::MemberList,
+    server::{Server, ServerState},
+};
 use crate::machine::{ConnectionId, Disposition};
+
+pub(super) const SUPERSEDED: &str = "a later recovery or restore has superseded the server";
 
 #[derive(Debug)]
 pub(super) enum Identity {
@@ -29,6 +37,24 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// Returns the pool's permanent error if the configured servers belong to different clusters.
     pub fn dispute(&self) -> Option<&str> {
         if let Identity::Disputed(error) = &self.identity { Some(error) } else { None }
+    }
+
+    /// Returns the latest known generation of the shard. No server of an earlier one may be used.
+    pub fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    /// Gives up the connections to earlier generations.
+    pub(super) fn raise_generation(&mut self, generation: u64) {
+        if generation <= self.generation {
+            return;
+        }
+        self.generation = generation;
+        while let Some(at) = self.servers.iter().position(|it| matches!(it.state, ServerState::Ready(_))) {
+            self.disconnect(at, SUPERSEDED.to_string());
+        }
+        // The new members may have lower ids than the old ones.
+        self.members = MemberList::default();
     }
 
     /// Whether new connections may be opened. Reconnects must not delay pinning the id
@@ -53,10 +79,19 @@ impl<T: Copy + PartialEq> Pool<T> {
             }
             _ => None,
         };
-        let (cluster, member, slots) = match identity {
-            // A standby is far away, and a server that waits for a split will change shards.
-            Some(pontoon_resp::Identity { cluster: Some(cluster), member, slots, is_reserved }) => {
-                (cluster, member, (!is_reserved).then_some(slots))
+        let (cluster, member, slots, generation) = match identity {
+            Some(pontoon_resp::Identity { cluster: Some(cluster), member, slots, generation, standing }) => {
+                let slots = match standing {
+                    Standing::Serving => Some(slots),
+                    // A standby is far away, and a server that waits for a split will change shards.
+                    Standing::Reserved => None,
+                    // Its generation doesn't count yet, because it may be just a drill.
+                    Standing::Rejoining => {
+                        return self.disconnect(at, "the shard is waiting for `pontoon meet`".to_string());
+                    }
+                    Standing::Superseded => return self.disconnect(at, SUPERSEDED.to_string()),
+                };
+                (cluster, member, slots, generation)
             }
             Some(_) => {
                 return self.disconnect(
@@ -71,8 +106,9 @@ impl<T: Copy + PartialEq> Pool<T> {
         };
         let server = &mut self.servers[at];
         server.endpoint.member = member;
+        server.endpoint.generation = generation;
         match &self.identity {
-            Identity::Pinned(id) if *id == cluster => self.on_slots(at, connection, slots),
+            Identity::Pinned(id) if *id == cluster => self.on_slots(connection, slots),
             Identity::Pinned(id) => {
                 let reason = format!(
                     "the server belongs to cluster {cluster}, not to {id}; restart this client if the cluster \
@@ -106,10 +142,12 @@ impl<T: Copy + PartialEq> Pool<T> {
             return self.dispute_answers();
         }
         self.identity = Identity::Pinned(first.to_string());
-        for at in 0..self.servers.len() {
-            if let ServerState::Identified { connection, slots, .. } = self.servers[at].state {
-                self.on_slots(at, connection, slots);
-            }
+        let identified = |server: &Server<T>| match server.state {
+            ServerState::Identified { connection, slots, .. } => Some((connection, slots)),
+            _ => None,
+        };
+        while let Some((connection, slots)) = self.servers.iter().find_map(identified) {
+            self.on_slots(connection, slots);
         }
     }
 

@@ -14,6 +14,7 @@ use pontoon_resp::{
 
 use super::{
     Event, Pool,
+    identity::SUPERSEDED,
     members::INTERVAL,
     server::{RequestKind, ServerState},
 };
@@ -47,6 +48,7 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// The addresses are added even if the pool has a usable server, because that server may have
     /// been removed without knowing it, in which case its member list never changes.
     pub fn learn(&mut self, shards: &Shards) {
+        self.raise_generation(shards.map.generation(self.shard));
         let knows_members = self.members().is_some();
         let names = shards.map.servers(self.shard).iter().filter(|name| is_address(name));
         self.list(names.cloned().collect(), shards.own == self.shard && !knows_members);
@@ -54,15 +56,22 @@ impl<T: Copy + PartialEq> Pool<T> {
 
     /// Handles a new connection to a server of the pinned cluster, whose shard has these slots.
     /// `None` means that the server is a standby, or is waiting for a split.
-    pub(super) fn on_slots(&mut self, at: usize, connection: ConnectionId, slots: Option<SlotRange>) {
+    pub(super) fn on_slots(&mut self, connection: ConnectionId, slots: Option<SlotRange>) {
+        let at = self.position(connection).expect("a server has just answered");
         let server = &mut self.servers[at];
+        let generation = server.endpoint.generation;
         if slots.map(SlotRange::shard) != Some(self.shard) {
             server.is_foreign = true;
             server.state =
                 ServerState::Foreign { connection, timeout_at: self.now + self.options.connect_timeout };
             return self.outputs.push(Output::Send { connection, request: WireRequest::Shards });
         }
-        server.on_verified(connection, self.now);
+        if generation < self.generation {
+            return self.disconnect(at, SUPERSEDED.to_string());
+        }
+        self.raise_generation(generation);
+        let at = self.position(connection).expect("only ready connections were given up");
+        self.servers[at].on_verified(connection, self.now);
         self.members.ask_again(self.now);
         if slots != Some(SlotRange::ALL) {
             self.ask_for_shards_at.get_or_insert(self.now);

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use crate::{
     Addresses, ArchiveRecord, CallId, Change, ClockState, ClusterId, Command, Credentials, DirectoryId,
-    FeatureLevel, Guard, Levels, MetadataVersion, NodeId, Proposal, Seq, SessionId, SessionKind, Shard, Slot,
-    SplitStep, WriteId, WriteKind,
+    FeatureLevel, Generation, Guard, Levels, MetadataVersion, NodeId, Proposal, Seq, SessionId, SessionKind,
+    Shard, Slot, SplitStep, WriteId, WriteKind,
     codec::{DecodeError, Decoder, Encoding, put_bytes, put_list, put_varint},
     data::slots::read_database,
     exec::acl::{UserChange, UserId},
@@ -165,7 +165,7 @@ impl Encoding for Change {
                 step.write(out);
             }
             Change::RecordShard(shard) => {
-                out.push(21);
+                out.push(if shard.generation == Generation(0) { 21 } else { 64 });
                 shard.write(out);
             }
             Change::Pin { database, slot } => {
@@ -220,7 +220,7 @@ impl Encoding for Change {
             12 => Change::Initialize { id: ClusterId::read(from)?, settings: read_settings(from)? },
             13 => Change::RecordBackup { unix_seconds: from.varint()? },
             20 => Change::Split(SplitStep::read(from)?),
-            21 => Change::RecordShard(Shard::read(from)?.into()),
+            21 => Change::RecordShard(Shard::read_without_generation(from)?.into()),
             24 => Change::Adopt { version: MetadataVersion(from.varint()?), copy: from.bytes()? },
             25 => Change::Rejoin,
             32 => Change::RecordArchive(ArchiveRecord::read(from)?),
@@ -231,6 +231,7 @@ impl Encoding for Change {
             },
             48 => Change::Check(Encoding::read(from)?),
             56 => Change::Expire { keys: from.varint_u32()? },
+            64 => Change::RecordShard(Shard::read_without_generation(from)?.read_generation(from)?.into()),
             tag => return Err(DecodeError::Tag { what: Change::NAME, tag }),
         })
     }

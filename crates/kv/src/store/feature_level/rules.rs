@@ -52,6 +52,7 @@ const LEVEL_1: Rules = Rules {
     bounds_entries_read: false,
     checks_geohashes: false,
     claim_drops_deleted: false,
+    records_generations: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -110,6 +111,7 @@ const LEVEL_5: Rules = Rules {
     bounds_entries_read: true,
     checks_geohashes: true,
     claim_drops_deleted: true,
+    records_generations: true,
     ..LEVEL_4
 };
 
@@ -189,6 +191,9 @@ pub struct Rules {
     pub checks_geohashes: bool,
     /// Whether `XREADGROUP` with `CLAIM` removes the deleted entries that it finds pending.
     pub claim_drops_deleted: bool,
+    /// Whether the record of another shard has that shard's generation, and is never replaced with
+    /// an older record.
+    pub records_generations: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so

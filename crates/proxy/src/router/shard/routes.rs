@@ -238,6 +238,18 @@ impl Shard {
         self.probes.values().find(|probe| probe.endpoint == *server)
     }
 
+    /// Ends the routes to earlier generations at once, even if no other server is available.
+    pub(in crate::router) fn leave_predecessors(&mut self) {
+        let is_old = |route: &Route| route.endpoint.generation < self.pool.generation();
+        if self.routes.iter().any(is_old) {
+            info!(shard = self.name(), "leaving the servers that a recovery or restore has superseded");
+            // All routes have the same generation.
+            self.routes.clear();
+            self.local_reads.on_change();
+            self.wakes_all = true;
+        }
+    }
+
     pub(super) fn review_routes(&mut self, now: Duration, counts: &mut Counts) {
         if self.routes.is_empty() {
             self.choose_first_route(now);

@@ -5,11 +5,8 @@
 use bytes::Bytes;
 use pontoon_admin::{Archiver, ServerStatus, to_reply};
 use pontoon_kv::{ArchiveRecord, Change, Index, NodeId, SplitStep, registry::*};
-use pontoon_replica::Input;
-use pontoon_resp::{
-    Address, Identity, Reply,
-    cluster::{Shards, Slot},
-};
+use pontoon_replica::{Input, NotExecuted, Outage, identify};
+use pontoon_resp::{Address, Reply, cluster::Slot};
 
 use super::{
     Action, Reject,
@@ -66,7 +63,7 @@ const PONTOON: &[ServerCommand] = &[
         .takes("[JSON]")
         .summary("Reports the cluster's health and how many failures it can tolerate"),
     command("pontoon|id", 2, SHOWS.and(NO_AUTH), Handler::Reply(id))
-        .summary("Returns the cluster id, the server id and the server's slot range"),
+        .summary("Returns the cluster id, the server id, and the slot range and generation of its shard"),
     command("pontoon|log", -2, OPERATES, Handler::Action(log))
         .takes("[<last entry that the client has>]")
         .audited()
@@ -127,8 +124,12 @@ fn backup(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<A
 }
 
 /// Schedules a log stream, which starts after the replies to all earlier requests.
-fn log(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+fn log(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     state.check_direct("connect to a server")?;
+    if service.core.is_superseded() {
+        let reason = NotExecuted::OutOfService(Outage::Superseded);
+        return Ok(Action::Reply(pontoon_connection::reply::refusal(&reason, true)));
+    }
     let start = match &words[2..] {
         [] => LogStart::Now,
         [index] => LogStart::After(Index(integer(index)?)),
@@ -200,14 +201,8 @@ fn server_status(_: &[Bytes], state: &mut ConnectionState, service: &Service) ->
 /// sends a password.
 fn id(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {
     state.is_standalone = true;
-    let members = service.core.members();
-    let identity = Identity {
-        cluster: members.cluster.id.map(|id| id.to_string()),
-        member: service.settings.node.0,
-        slots: members.slots,
-        is_reserved: members.is_reserved(service.settings.node),
-    };
-    Ok(identity.to_reply())
+    let outage = service.core.notices().borrow().outage;
+    Ok(identify(&service.core.members(), service.settings.node, outage).to_reply())
 }
 
 /// Lists the members for client libraries, which may have no JSON parser.
@@ -229,15 +224,9 @@ fn shards(_: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result
     }
     let topology = service.topology();
     let leader = service.core.status().replica.leader;
-    let mut shards = Shards { own: topology.members.slots.shard(), ..Shards::default() };
     let mut own: Vec<_> = topology.members.iter().filter(|(_, member)| member.takes_clients()).collect();
     own.sort_by_key(|(node, _)| (Some(*node) != leader, *node != service.settings.node));
-    shards.map.insert(shards.own, own.iter().map(|(_, member)| member.addresses.client.clone()).collect());
-    for (shard, servers) in topology.others() {
-        shards.map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
-    }
-    shards.map.set_pins(topology.members.pins);
-    Ok(shards.to_reply())
+    Ok(topology.shards(own.iter().map(|(_, member)| member.addresses.client.clone()).collect()).to_reply())
 }
 
 fn meet(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result<Reply, Reject> {

@@ -97,7 +97,7 @@ fn unknown() -> Reject {
 
 /// The current leader, if this server knows the leader's id and client address.
 fn leader(service: &Service) -> Option<(NodeId, Member)> {
-    let leader = service.core.status().replica.leader?;
+    let leader = service.core.status().replica.leader.filter(|_| !service.core.is_superseded())?;
     let member = service.core.members().get(leader)?.clone();
     (!member.addresses.client.is_empty()).then_some((leader, member))
 }
