@@ -8,7 +8,7 @@ use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use bytes::Bytes;
 use pontoon_replica::{Answer, Request};
-use pontoon_resp::cluster::SlotRange;
+use pontoon_resp::{Identity, cluster::SlotRange};
 
 use crate::{
     cluster::Server,
@@ -27,24 +27,33 @@ pub type Attempt = u64;
 /// simulator, so all clients share this list. A split's new server has no slots until it has left
 /// its parent.
 #[derive(Debug, Clone, Default)]
-pub struct Listeners(Rc<RefCell<BTreeMap<String, Listener>>>);
+pub struct Listeners {
+    by_address: Rc<RefCell<BTreeMap<String, Listener>>>,
+    identities: Rc<RefCell<BTreeMap<Server, Identity>>>,
+}
 
 type Listener = (Server, Option<SlotRange>);
 
 impl Listeners {
     pub(crate) fn insert(&self, address: String, server: Server, slots: Option<SlotRange>) {
-        let mut listeners = self.0.borrow_mut();
+        let mut listeners = self.by_address.borrow_mut();
         listeners.retain(|_, (own, _)| *own != server);
         listeners.insert(address, (server, slots));
     }
 
     pub(crate) fn get(&self, address: &str) -> Option<Listener> {
-        self.0.borrow().get(address).copied()
+        self.by_address.borrow().get(address).copied()
     }
 
-    fn slots_of(&self, server: Server) -> SlotRange {
-        let listeners = self.0.borrow();
-        listeners.values().find(|(own, _)| *own == server).and_then(|(_, slots)| *slots).unwrap_or_default()
+    pub(crate) fn set_identity(&self, server: Server, identity: Identity) {
+        self.identities.borrow_mut().insert(server, identity);
+    }
+
+    /// The reply to a Clerk's `PONTOON ID`. Even a server without a state names a cluster, because
+    /// the answer takes no time.
+    fn identity_of(&self, server: Server) -> Identity {
+        let known = self.identities.borrow().get(&server).cloned().unwrap_or_default();
+        Identity { cluster: Some("id".to_string()), ..known }
     }
 }
 

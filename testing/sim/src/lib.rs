@@ -5,6 +5,7 @@
 //! - [`scenario`]: random runs, drawn from a seed. [`shrink`] makes a failing scenario smaller.
 //! - [`gray`]: random runs in which a cluster must serve while servers are degraded.
 //! - [`divergence`]: random runs in which some replicas store a wrong value.
+//! - [`recovery`]: random runs in which a recovered shard's old servers come back.
 //! - [`scripts`]: runs that reach a rare situation on purpose.
 //! - [`lab`]: the tests of MIT's Raft-based key-value lab, for any [`cluster`]: simulated, or of
 //!   real [`processes`].
@@ -24,6 +25,7 @@ pub use pontoon_linearizability as linearizability;
 #[cfg(feature = "mutants")]
 pub mod mutants;
 pub mod processes;
+pub mod recovery;
 pub mod scenario;
 pub mod scripts;
 pub mod settle;

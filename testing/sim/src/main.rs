@@ -14,7 +14,7 @@ use std::{
 use clap::{CommandFactory, Parser, Subcommand};
 use pontoon_sim::{
     counts::Counts,
-    divergence, gray,
+    divergence, gray, recovery,
     scenario::{Report, Scenario},
     shrink::shrink,
     time::SECOND,
@@ -57,6 +57,10 @@ struct Args {
     #[arg(long, conflicts_with_all = ["gray", "applications", "proxy", "local_reads", "splits"])]
     #[arg(conflicts_with_all = ["faults", "clerks", "plain_clients", "swarm", "faults_for_us"])]
     divergence: bool,
+    /// Recover a shard while its majority is off, and bring that majority back
+    #[arg(long, conflicts_with_all = ["gray", "divergence", "applications", "proxy", "local_reads", "splits"])]
+    #[arg(conflicts_with_all = ["faults", "clerks", "plain_clients", "swarm", "faults_for_us"])]
+    recovery: bool,
     /// Let an operator split shards
     #[arg(long)]
     splits: bool,
@@ -106,6 +110,13 @@ enum Command {
     },
 }
 
+impl Args {
+    /// Whether a run is a [`Scenario`], which can be changed and shrunk.
+    fn has_scenario(&self) -> bool {
+        !(self.gray || self.divergence || self.recovery)
+    }
+}
+
 fn main() -> ExitCode {
     let args = Args::parse();
     let passed = match (&args.command, args.seed, args.seeds) {
@@ -116,7 +127,7 @@ fn main() -> ExitCode {
         }
         #[cfg(feature = "mutants")]
         (Some(Command::Mutants { names, .. }), ..) => mutants_command::hunt(names),
-        (None, Some(seed), _) if args.gray || args.divergence => {
+        (None, Some(seed), _) if !args.has_scenario() => {
             report_panics(&repeat(seed, &args));
             conclude(seed, &run(seed, &args, trace(args.trace)))
         }
@@ -153,6 +164,7 @@ fn run(seed: u64, args: &Args, trace: Trace) -> Report {
     match () {
         () if args.gray => gray::run(seed, trace),
         () if args.divergence => divergence::run(seed, trace),
+        () if args.recovery => recovery::run(seed, trace),
         () => draw(seed, args).run(trace),
     }
 }
@@ -177,6 +189,7 @@ fn repeat(seed: u64, args: &Args) -> String {
         (args.splits, " --splits"),
         (args.gray, " --gray"),
         (args.divergence, " --divergence"),
+        (args.recovery, " --recovery"),
     ];
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
     let shards = args.shards.map(|shards| format!(" --shards {shards}")).unwrap_or_default();
@@ -229,7 +242,7 @@ fn run_many(seeds: u64, args: &Args) -> bool {
         };
         if let Some(violation) = &report.violation {
             say(format_args!("\rseed {seed} FAILED: {violation}\n  replay: {COMMAND} {repeat}"));
-            if !args.gray && !args.divergence {
+            if args.has_scenario() {
                 let shrunk =
                     shrink(&draw(seed, args), |scenario| scenario.run(Trace::Off).violation.is_some());
                 say(format_args!("  shrunk: {COMMAND} {}", replay(seed, args, &shrunk)));

@@ -2,7 +2,7 @@
 
 use pontoon_kv::mutants::Mutant::{self, *};
 
-use crate::{check::Violation, gray, lab::Row, scenario::Scenario, scripts::Script, trace::Trace};
+use crate::{check::Violation, gray, lab::Row, recovery, scenario::Scenario, scripts::Script, trace::Trace};
 
 #[derive(Debug, Clone, Copy)]
 pub enum Test {
@@ -14,6 +14,8 @@ pub enum Test {
     Proxy,
     /// Random runs with gray faults.
     Gray,
+    /// Random runs with recoveries.
+    Recovery,
     /// Random requests at their smallest sufficient budgets, on warm and cold replicas.
     Budgets,
     /// An import into one database, beside random requests in others.
@@ -94,6 +96,8 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (ReplaySkipsMessages, Test::Script(Script::DelayedSubscription), 5),
     (ReplayRepeatsMessages, Test::Script(Script::DelayedSubscription), 5),
     (ProxyKeepsOldLeader, Test::Script(Script::DelayedSubscription), 20),
+    (GossipGoesBack, Test::Recovery, 20),
+    (GenerationsHidden, Test::Recovery, 20),
     (StalledLeaderStays, Test::Gray, 200),
     (ProxyIgnoresRequests, Test::Gray, 200),
     (HealthFromHeartbeats, Test::Gray, 200),
@@ -109,6 +113,7 @@ impl Test {
             }
             Test::Proxy => Scenario::from_seed(seed).with_proxy().run(trace).violation.map_or(Ok(()), Err),
             Test::Gray => gray::run(seed, trace).violation.map_or(Ok(()), Err),
+            Test::Recovery => recovery::run(seed, trace).violation.map_or(Ok(()), Err),
             Test::Budgets => pontoon_swarm::budgets::check(seed)
                 .map(drop)
                 .map_err(|details| Violation::new("replicas agree at any budget", details)),

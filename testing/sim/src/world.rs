@@ -42,6 +42,7 @@ mod observer;
 mod outputs;
 mod proxy;
 mod queues;
+mod recoveries;
 mod routes;
 mod senders;
 mod shards;

@@ -6,6 +6,7 @@ mod divergence;
 mod gray;
 mod lab;
 mod proxy;
+mod recovery;
 mod retrying_clients;
 mod scripts;
 mod seeds;

@@ -12,7 +12,7 @@ use pontoon_clerk::{
 };
 use pontoon_kv::{ClusterMode, Limits, MEMBERS_MAX, Refusal, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
-use pontoon_resp::{Reply, cluster::SlotRange};
+use pontoon_resp::Reply;
 use pontoon_swarm::Rng;
 
 use super::{Attempt, Client, Effect, Listeners};
@@ -111,11 +111,8 @@ impl ClerkClient {
                 return Some(Input::Connected(connection, String::new()));
             }
             Output::Send { connection, request: WireRequest::Identify } => {
-                let SlotRange { first, last } =
-                    self.listeners.slots_of(self.connections.get(&connection)?.server);
-                let numbers = [0, first.number(), last.number()].map(|number| Reply::Integer(number.into()));
-                let identity = [Reply::Bytes("id".into())].into_iter().chain(numbers).collect();
-                return Some(Input::Reply(connection, Reply::Array(identity)));
+                let identity = self.listeners.identity_of(self.connections.get(&connection)?.server);
+                return Some(Input::Reply(connection, identity.to_reply()));
             }
             Output::Disconnect(connection) => drop(self.connections.remove(&connection)),
             Output::Send { connection, request } => self.send(connection, &request),

@@ -249,7 +249,7 @@ impl World {
             return self.end_connection(Waiting { client, attempt, late: false }, None);
         }
         let topology = self.nodes[server].running().topology();
-        let reply = describe(subcommand.as_bytes(), &topology, self.node_id(server));
+        let reply = describe(subcommand.as_bytes(), &topology, self.node_id(server), None);
         self.reply(server, Waiting { client, attempt, late: false }, Answer::Reply(reply));
     }
 

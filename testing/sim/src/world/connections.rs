@@ -121,6 +121,7 @@ pub(super) struct State {
     user: Option<Principal>,
     links_need_login: bool,
     topology: Topology,
+    outage: Option<pontoon_replica::Outage>,
     /// Set if this is the connection of a proxy's router.
     status: Option<Status>,
 }
@@ -265,7 +266,7 @@ impl State {
                 b"KEEPALIVE" => Request::KeepAliveSession(session(), self.user.unwrap_or_default()),
                 _ => Request::CloseSession(session(), self.user.unwrap_or_default()),
             }),
-            (b"PONTOON", _) => Action::Reply(describe(&words[1], &self.topology, self.node)),
+            (b"PONTOON", _) => Action::Reply(describe(&words[1], &self.topology, self.node, self.outage)),
             (b"PING", _) => Action::Reply(Reply::Status("PONG".into())),
             (b"PROXY", _) => Action::Reply(Reply::Error("ERR unknown command".into())),
             (b"HELLO", _) => {
@@ -355,6 +356,7 @@ impl World {
             user: Some(Principal::default()),
             links_need_login: self.needs_login(),
             topology: Topology::default(),
+            outage: None,
             status: None,
         };
         let (id, woken) = (self.connections.new_id(), Arc::<Woken>::default());
@@ -431,6 +433,7 @@ impl World {
         let Some(mut connection) = self.connections.open.remove(&id) else { return };
         let now = self.connections.instant(self.now);
         let server = connection.server;
+        connection.host.state.outage = self.nodes[server].running().replica.outage();
         connection.host.state.topology = self.nodes[server].running().topology();
         if connection.peer == Peer::Proxy {
             connection.host.state.status = self.status_for_router(id, server);

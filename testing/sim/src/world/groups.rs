@@ -1,4 +1,4 @@
-//! Raft groups. A run begins with one, and each committed split adds another.
+//! Raft groups. A run begins with one, and each committed split or recovery adds another.
 //!
 //! Node ids, indexes and terms repeat between a parent and its child. So each group has its own
 //! checks, and its own table from node ids to servers.
@@ -31,6 +31,8 @@ pub(super) struct Group {
     /// The last entry that was applied to `members`.
     pub(super) members_index: Index,
     pub(super) lost_disk_at: Option<u64>,
+    /// Whether the group is a later generation of another one.
+    pub(super) is_recovered: bool,
     pub(super) checks: Checks,
 }
 
@@ -44,6 +46,7 @@ impl Group {
             members: Arc::default(),
             members_index: Index(0),
             lost_disk_at: None,
+            is_recovered: false,
             checks: Checks::new(initial_members),
         }
     }
@@ -135,7 +138,9 @@ impl World {
             self.aim_at_split(number, self.groups[number].new_servers());
         }
         self.tell_clients();
-        check_ranges(self.groups.iter().map(|group| group.slots).collect())
+        check_ranges(
+            self.groups.iter().filter(|group| !group.is_recovered).map(|group| group.slots).collect(),
+        )
     }
 
     /// Creates the group of the split that a parent has just committed.
@@ -155,6 +160,7 @@ impl World {
             members: Arc::default(),
             members_index: origin.cut,
             lost_disk_at: parent.lost_disk_at,
+            is_recovered: false,
             checks: parent.checks.for_child(origin.cut, initial_members.clone()),
             initial_members,
         };

@@ -60,6 +60,8 @@ pub(crate) struct Node {
     pub(crate) is_lost: bool,
     /// Whether an operator has removed the server, or is about to.
     pub(crate) is_removed: bool,
+    /// Whether the disk has the mark that keeps the server out of service.
+    pub(crate) is_superseded: bool,
     /// The clock is frozen until this time.
     pub(crate) clock_stops_until: u64,
     /// Milliseconds by which the clock has jumped ahead or was set back.
@@ -141,6 +143,7 @@ impl Node {
             disk_space: DiskSpace::Enough,
             is_lost: false,
             is_removed: false,
+            is_superseded: false,
             clock_stops_until: 0,
             clock_ahead_ms: 0,
             crash_after: None,
@@ -282,6 +285,9 @@ impl World {
         self.schedule_in_process(server, flush, ProcessEvent::Flush { on_its_own: true });
         self.set_members(server, members);
         self.input(server, Input::DiskSpace(space));
+        if self.nodes[server].is_superseded {
+            self.input(server, Input::Superseded);
+        }
     }
 
     /// Kills a process. Its clients' connections break.
@@ -375,6 +381,7 @@ impl World {
                     self.input(server, Input::StateDisk { delay_us });
                 }
                 self.connect_to_others(server);
+                self.look_for_successor(server);
                 self.report_subscriptions(server);
             }
             ProcessEvent::Iteration => self.iterate(server),
@@ -461,6 +468,7 @@ impl World {
             self.counts.add(name, status.local_reads - before.local_reads);
         }
         if has_changed_service {
+            self.note_standing(server);
             self.report_outage(server);
         }
         if (before.role, before.term, before.leader) != (status.role, status.term, status.leader) {

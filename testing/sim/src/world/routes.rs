@@ -55,6 +55,7 @@ impl World {
                 (own.purpose == MemberPurpose::Voter).then_some(members.slots),
             );
         }
+        self.note_standing(server);
         let result = self.on_members(self.nodes[server].disk.group, index, &members);
         self.record(result);
         self.input(server, Input::Members(members));

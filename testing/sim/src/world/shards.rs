@@ -5,7 +5,7 @@ use pontoon_kv::{Reader, Refusal, layout::USER_KEY_PREFIX_BYTES};
 use pontoon_replica::{Answer, Gossip, Input, NotExecuted, Recipient, Topology};
 use pontoon_resp::{
     Reply,
-    cluster::{Moved, ShardId, ShardMap, Shards},
+    cluster::{Moved, ShardId, Shards},
 };
 
 use super::{Event, World, groups::Group, label};
@@ -188,12 +188,6 @@ impl World {
 
 /// The reply to `PONTOON SHARDS`.
 pub(super) fn shards_in(topology: &Topology) -> Shards {
-    let (own, mut map) = (topology.members.slots.shard(), ShardMap::default());
     let members = topology.members.iter().filter(|(_, member)| member.may_vote());
-    map.insert(own, members.map(|(_, member)| member.addresses.client.clone()).collect());
-    for (shard, servers) in topology.others() {
-        map.insert(shard, servers.iter().map(|server| server.addresses.client.clone()).collect());
-    }
-    map.set_pins(topology.members.pins);
-    Shards { own, map }
+    topology.shards(members.map(|(_, member)| member.addresses.client.clone()).collect())
 }

@@ -7,8 +7,8 @@ use pontoon_connection::{
     proxy::check_cluster,
 };
 use pontoon_kv::{ClusterId, MemberPurpose, NodeId};
-use pontoon_replica::Topology;
-use pontoon_resp::{Parsed, Protocol, Reply, RequestLimits, RequestParser, cluster::SlotRange, encode};
+use pontoon_replica::{Outage, Topology, identify};
+use pontoon_resp::{Identity, Parsed, Protocol, Reply, RequestLimits, RequestParser, encode};
 
 use super::{ConnectionId, Event, ProxyEvent, World};
 use crate::{
@@ -56,11 +56,15 @@ impl AddressFault {
 }
 
 /// The reply to `PONTOON ID`, `SHARDS` or `MEMBERS`.
-pub(in crate::world) fn describe(subcommand: &[u8], topology: &Topology, node: NodeId) -> Reply {
+pub(in crate::world) fn describe(
+    subcommand: &[u8],
+    topology: &Topology,
+    node: NodeId,
+    outage: Option<Outage>,
+) -> Reply {
     let members = &topology.members;
     match subcommand {
-        b"ID" if members.is_reserved(node) => identity(None, node, members.slots),
-        b"ID" => identity(members.cluster.id, node, members.slots),
+        b"ID" => identify(members, node, outage).to_reply(),
         b"SHARDS" => shards_in(topology).to_reply(),
         _ => {
             let rows = members.iter().map(|(node, member)| {
@@ -75,12 +79,6 @@ pub(in crate::world) fn describe(subcommand: &[u8], topology: &Topology, node: N
             Reply::Array(rows.collect())
         }
     }
-}
-
-fn identity(cluster: Option<ClusterId>, node: NodeId, slots: SlotRange) -> Reply {
-    let cluster = cluster.map_or(Reply::Nil, |id| Reply::Bytes(id.to_string().into()));
-    let numbers = [node.0.cast_signed(), slots.first.number().into(), slots.last.number().into()];
-    Reply::Array([cluster].into_iter().chain(numbers.map(Reply::Integer)).collect())
 }
 
 impl World {
@@ -182,7 +180,10 @@ impl World {
                     .encode(&mut replies);
                     Reply::Array([300_000, 256, 16_383].map(Reply::Integer).into())
                 }
-                None if words[..] == ["PONTOON", "ID"] => identity(cluster, NodeId(1), SlotRange::ALL),
+                None if words[..] == ["PONTOON", "ID"] => {
+                    let cluster = cluster.map(|id: ClusterId| id.to_string());
+                    Identity { cluster, member: 1, ..Identity::default() }.to_reply()
+                }
                 _ => {
                     let details = format!("another cluster gets {words:?}");
                     return self.record(Err(Violation::new("a write is in the right cluster", details)));
