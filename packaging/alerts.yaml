@@ -102,7 +102,7 @@ groups:
           summary: "p99 write latency of {{ $labels.job }}{{ with $labels.shard }} shard {{ . }}{{ end }} is {{ $value | humanizeDuration }}"
       - alert: PontoonErrors
         expr: >-
-          sum by (namespace, job, shard) (rate(pontoon_errors_total{kind=~"UNKNOWN|NOREPLICAS|TRYAGAIN|READONLY|DISKFULL|DISKFULLSCRIPT"}[5m]))
+          sum by (namespace, job, shard) (rate(pontoon_errors_total{kind=~"UNKNOWN|NOREPLICAS|NOTREADY|TRYAGAIN|READONLY|DISKFULL|DISKFULLSCRIPT"}[5m]))
           / sum by (namespace, job, shard) (rate(pontoon_requests_total[5m])) > 0.01
         for: 5m
         labels: { severity: warning }

@@ -226,7 +226,7 @@ fn without_a_majority_errors_report_what_happened() {
     let first = client.error_of(&format!("INCR n{}", "\r\nRPUSH l x".repeat(1500)));
     let rest: Vec<String> = (0..1500).map(|_| format!("{:?}", client.receive())).collect();
     assert!(rest[1499].contains("NOREPLICAS not executed"), "{}", rest[1499]);
-    assert!(first.starts_with("UNKNOWN") || first.starts_with("NOREPLICAS not executed"), "{first}");
+    assert!(first.starts_with("UNKNOWN") || first.starts_with("NOTREADY not executed"), "{first}");
     assert!(client.error_of("INCRBY n 10").starts_with("NOREPLICAS not executed"), "no link is ready");
     let mut selecting = proxy.connect();
     assert!(selecting.error_of("SELECT 1").starts_with("NOREPLICAS not executed"));

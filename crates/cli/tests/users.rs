@@ -167,7 +167,7 @@ fn a_remotely_reachable_server_keeps_its_password() {
         SingleServer::start_at("[::ffff:127.0.0.1]", free_port(), &directory.path().join("data"), &flags);
     let mut root = log_in(server.port, "default", "sesame");
     let open = || match root.call(&["ACL", "SETUSER", "default", "nopass"]) {
-        Reply::Error(text) if text.starts_with("TRYAGAIN") => None,
+        Reply::Error(text) if text.starts_with("NOTREADY") => None,
         reply => Some(reply),
     };
     let reply = eventually(open);

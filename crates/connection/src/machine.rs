@@ -21,11 +21,11 @@ use pontoon_kv::{
     registry::{FOR_SUBSCRIBERS, PUBSUB},
 };
 use pontoon_replica::{Answer, NotExecuted, Outage, Request, Unknown};
-use pontoon_resp::{Protocol, Reply};
+use pontoon_resp::{ErrorCode, Protocol, Reply};
 
 use self::{
     followers::{Follower, Followers},
-    host::{reply_protocol, wording},
+    host::{reply_protocol, wording, wording_if},
     invalidations::Fetch,
     lookahead::Lookahead,
     phase::{Close, Phase},
@@ -201,10 +201,11 @@ impl<S> ConnectionMachine<S> {
             }
             return;
         }
+        let may_retry = self.may_invite_retry(&answer, host);
         self.refuse_after(&answer);
         let timer = match host.is_proxied() {
             true => self.pipeline.answer_proxy(number, answer, wording(host)),
-            false => self.pipeline.answer(number, answer, wording(host)),
+            false => self.pipeline.answer(number, answer, wording_if(may_retry, host)),
         };
         // Without a timer, the request is a postponed read, which will get another answer.
         if let Some(timer) = timer {
@@ -456,18 +457,27 @@ impl<S> ConnectionMachine<S> {
         }
     }
 
+    /// Whether an answer's error may have a code that makes a library resend its pipeline.
+    ///
+    /// A refusal covers only the requests that have arrived, and unless the connection closes, the
+    /// end of a long pipeline may arrive later and run. Libraries decide by the first error.
+    fn may_invite_retry(&self, answer: &Answer, host: &impl Host) -> bool {
+        let Answer::NotExecuted(reason) = answer else { return true };
+        matches!(reply::retry_code(reason), None | Some(ErrorCode::ReadOnly))
+            || self.refusal().is_some()
+            || self.phase.outage().is_some()
+            || !host.has_input()
+    }
+
     /// Begins to refuse requests if an answer shows that the server can't execute them now.
     fn refuse_after(&mut self, answer: &Answer) {
         match answer {
-            Answer::NotExecuted(
-                reason @ (NotExecuted::NoMajority | NotExecuted::TimedOut | NotExecuted::Busy(_)),
-            ) => {
-                self.refusal = Some(reason.clone());
-            }
+            Answer::NotExecuted(reason) => match reply::retry_code(reason) {
+                Some(ErrorCode::ReadOnly) => self.phase.refuse(reason.clone()),
+                Some(_) => self.refusal = Some(reason.clone()),
+                None => {}
+            },
             Answer::Unknown(Unknown::TimedOut) => self.refusal = Some(NotExecuted::TimedOut),
-            Answer::NotExecuted(reason @ (NotExecuted::Stopping | NotExecuted::OutOfService(_))) => {
-                self.phase.refuse(reason.clone());
-            }
             _ => {}
         }
     }

@@ -249,7 +249,7 @@ pub fn check_cluster(pinned: &[u8], own: Option<ClusterId>) -> Result<(), String
     match own {
         Some(own) if own.to_string().as_bytes() == pinned => Ok(()),
         Some(own) => Err(format!("ERR this server belongs to cluster {own}, not to the proxy's cluster")),
-        None => Err("TRYAGAIN this server is starting and doesn't know its cluster id yet".to_string()),
+        None => Err("NOTREADY this server is starting and doesn't know its cluster id yet".to_string()),
     }
 }
 

@@ -79,36 +79,49 @@ pub(crate) fn notice(answer: &Answer, wording: impl Wording) -> Option<Notice> {
     Some(Notice::Refused(cause, text.into_owned().into()))
 }
 
+/// Returns the code that makes client libraries retry after this refusal, if it may have one.
+///
+/// Some libraries then [resend the whole pipeline](ErrorCode::resends_pipeline), so a connection
+/// refuses the rest of its pipeline after exactly these refusals.
+pub(crate) fn retry_code(reason: &NotExecuted) -> Option<ErrorCode> {
+    match reason {
+        NotExecuted::NoMajority | NotExecuted::TimedOut => Some(ErrorCode::NoReplicas),
+        NotExecuted::Busy(_) => Some(ErrorCode::TryAgain),
+        NotExecuted::Stopping | NotExecuted::OutOfService(_) => Some(ErrorCode::ReadOnly),
+        _ => None,
+    }
+}
+
 /// Returns the error reply for a request that wasn't executed.
 ///
-/// Common client libraries recognize the error code and retry, in some cases resending the whole
-/// pipeline. Pass false for `may_retry` if that would be unsafe, and the error gets a code that no
-/// library recognizes. Sidekiq searches the entire message for the retryable codes, so they must
-/// not appear in any other error.
+/// Pass false for `may_retry` if a later write of the pipeline may run, and the error gets a code
+/// that no library recognizes. Sidekiq searches the entire message for the retryable codes, so they
+/// must not appear in any other error.
 pub fn refusal(reason: &NotExecuted, may_retry: bool) -> Reply {
-    let (word, text) = match reason {
-        NotExecuted::NoMajority => (ErrorCode::NoReplicas, outage(Outage::CutOff)),
-        NotExecuted::TimedOut => (
-            ErrorCode::NoReplicas,
+    let text = match reason {
+        NotExecuted::NoMajority => outage(Outage::CutOff),
+        NotExecuted::TimedOut => {
             "this server couldn't confirm the request in time; try again, or use another server. \
-             Run `pontoon doctor` to find the cause",
-        ),
-        NotExecuted::Busy(cause) => (ErrorCode::TryAgain, cause.explanation()),
-        NotExecuted::Postponed => (ErrorCode::TryAgain, "earlier replies are still unread; read them first"),
-        NotExecuted::Rejoining => (ErrorCode::NoReplicas, REJOINING),
-        NotExecuted::NoOwner => (
-            ErrorCode::NoReplicas,
+             Run `pontoon doctor` to find the cause"
+        }
+        NotExecuted::Busy(cause) => cause.explanation(),
+        NotExecuted::Postponed => "earlier replies are still unread; read them first",
+        NotExecuted::Rejoining => REJOINING,
+        NotExecuted::NoOwner => {
             "shard 0 is unavailable, so users, functions and settings can't be changed; try again, or \
-             start the servers that `pontoon status` reports as down",
-        ),
-        NotExecuted::Stopping => (ErrorCode::ReadOnly, "this server is stopping; use another server"),
-        NotExecuted::OutOfService(cause) => (ErrorCode::ReadOnly, outage(*cause)),
+             start the servers that `pontoon status` reports as down"
+        }
+        NotExecuted::Stopping => "this server is stopping; use another server",
+        NotExecuted::OutOfService(cause) => outage(*cause),
         NotExecuted::Refused(refusal) => return refused(*refusal),
     };
-    if may_retry {
-        return error(format_args!("{word} not executed: {text}"));
+    match retry_code(reason) {
+        Some(code) if may_retry => error(format_args!("{code} not executed: {text}")),
+        Some(_) => {
+            error(format_args!("NOTREADY not executed: {text}; don't retry the requests after this one"))
+        }
+        None => error(format_args!("NOTREADY not executed: {text}")),
     }
-    error(format_args!("NOTREADY not executed: {text}; don't retry the requests after this one"))
 }
 
 /// Explains why a server is out of service and how to proceed.
@@ -165,9 +178,9 @@ fn refused(refusal: Refusal) -> Reply {
              holds large unacknowledged replies; wait for earlier replies, then retry with a higher ack"
         }
         Refusal::Gap { .. } => {
-            "NOREPLICAS not executed: an earlier request from this server was lost; try again"
+            "NOTREADY not executed: an earlier request from this server was lost; try again"
         }
-        Refusal::SessionExists => "NOREPLICAS not executed: the new session id is in use; try again",
+        Refusal::SessionExists => "NOTREADY not executed: the new session id is in use; try again",
         Refusal::TooManySessions => {
             "TOOMANYSESSIONS not executed: this user has reached its share of sessions-max; close some sessions \
              with SESSION CLOSE, raise that setting, or wait until idle ones expire"
@@ -197,9 +210,9 @@ fn refused(refusal: Refusal) -> Reply {
         }
         Refusal::TooManyMembers => "ERR not executed: the cluster already has 32 members: remove one first",
         Refusal::Deferred => "ERR not executed: the read is too large for the log; send it without a number",
-        Refusal::NotOwner => "TRYAGAIN not executed: this server has just moved to another shard; try again",
-        Refusal::Overtaken => "TRYAGAIN not executed: a later change was applied first; try again",
-        Refusal::Held => "TRYAGAIN not executed: the shard is being split; try again",
+        Refusal::NotOwner => "NOTREADY not executed: this server has just moved to another shard; try again",
+        Refusal::Overtaken => "NOTREADY not executed: a later change was applied first; try again",
+        Refusal::Held => "NOTREADY not executed: the shard is being split; try again",
         Refusal::Split(refusal) => return split_refused(refusal),
     };
     Reply::Error(Cow::Borrowed(text))

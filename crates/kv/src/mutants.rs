@@ -153,6 +153,8 @@ pub enum Mutant {
     ClosesDuringPop,
     /// A proxy doesn't tell the next server which keys its client watches.
     ProxyForgetsWatch,
+    /// A proxy's error makes libraries resend a pipeline whose other writes run in another shard.
+    RefusalInvitesResend,
     /// After a failover, a proxy allows local reads on a server that may be behind its position.
     ProxyForgetsPosition,
     /// A server renews a subscription without the messages that the subscriber has missed.

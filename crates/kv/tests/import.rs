@@ -60,8 +60,8 @@ fn an_exceeded_limit_has_its_own_error_code() {
 fn a_reservation_refuses_writes_and_yields_to_any_import() {
     let mut group = Group::new();
     assert!(matches!(group.execute(words(&["IMPORT", "BEGIN", "0", "", "source"])), Reply::Map(_)));
-    run(&mut group, &[("SET k v", "LOADING"), ("IMPORT BEGIN 1 id source", "Map")]);
-    run(&mut group, &[("IMPORT ABORT 1", "FENCED"), ("SET k v", "LOADING")]);
+    run(&mut group, &[("SET k v", "IMPORTING"), ("IMPORT BEGIN 1 id source", "Map")]);
+    run(&mut group, &[("IMPORT ABORT 1", "FENCED"), ("SET k v", "IMPORTING")]);
 }
 
 #[test]
@@ -96,11 +96,11 @@ fn other_clients_are_read_only_until_the_import_ends() {
                 r##"IMPORT APPLY 1 0 0 a 0 3 SET k v 0 3 FUNCTION LOAD "#!lua name=l\nredis.register_function('f', function() end)""##,
                 "Ok",
             ),
-            ("SET k other", "LOADING"),
-            ("FLUSHALL", "LOADING"),
-            ("FUNCTION FLUSH", "LOADING"),
-            ("BATCH 2 2 GET k 2 DEL k", "LOADING"),
-            (r#"EVAL "return redis.call('DEL', 'k')" 0"#, "LOADING"),
+            ("SET k other", "IMPORTING"),
+            ("FLUSHALL", "IMPORTING"),
+            ("FUNCTION FLUSH", "IMPORTING"),
+            ("BATCH 2 2 GET k 2 DEL k", "IMPORTING"),
+            (r#"EVAL "return redis.call('DEL', 'k')" 0"#, "IMPORTING"),
             ("IMPORT STREAM s part", "ERR not executed"),
             (r#"EVAL "return redis.call('GET', 'k')" 0"#, "v"),
             ("BATCH 1 2 GET k", "Array"),
@@ -141,10 +141,10 @@ fn no_write_crosses_the_boundary_of_an_imported_database() {
             ("IMPORT APPLY 2 2 0 a 7 2 FUNCTION FLUSH", OUTSIDE),
             ("IMPORT APPLY 2 2 0 a 7 2 SCRIPT FLUSH", OUTSIDE),
             ("IMPORT APPLY 2 2 0 a 7 3 EVAL redis.call('SELECT',0)redis.pcall('FLUSHDB') 0", OUTSIDE),
-            ("FLUSHALL", "LOADING"),
-            ("SWAPDB 0 7", "LOADING"),
-            ("BATCH 2 2 INCR own 3 MOVE own 7", "LOADING"),
-            ("EVAL redis.call('INCR','own')redis.call('SELECT',7)redis.pcall('DEL','k') 0", "LOADING"),
+            ("FLUSHALL", "IMPORTING"),
+            ("SWAPDB 0 7", "IMPORTING"),
+            ("BATCH 2 2 INCR own 3 MOVE own 7", "IMPORTING"),
+            ("EVAL redis.call('INCR','own')redis.call('SELECT',7)redis.pcall('DEL','k') 0", "IMPORTING"),
             ("INCR own", "2"),
             ("EVAL redis.call('SELECT',7)return(redis.call('GET','k')) 0", "v"),
             ("IMPORT ABORT 2", "Ok"),

@@ -113,13 +113,13 @@ fn a_backfill_survives_restarts_and_waits_for_disk_space() {
 }
 
 #[test]
-fn a_query_far_ahead_of_the_backfill_gets_a_loading_error() {
+fn a_query_far_ahead_of_the_backfill_is_told_to_wait() {
     let mut group = slow_group();
     for number in 0..140 {
         apply(&mut group, [words(&[b"HSET".to_vec(), vec![number], b"v".to_vec(), vec![0; 128 << 10]])]);
     }
     run(&mut group, "FT.CREATE i SCHEMA v VECTOR FLAT 6 TYPE FLOAT64 DIM 16384 DISTANCE_METRIC L2");
-    assert_error(group.read("FT.SEARCH i *"), "LOADING not executed: index 'i' is being built (0% done)");
+    assert_error(group.read("FT.SEARCH i *"), "INDEXING not executed: index 'i' is being built (0% done)");
     settle(&mut group);
     assert_eq!((total(&group, "*"), summary(&group).sketch_bytes), (140, 140 * (16_384 + 104)));
 }
@@ -139,7 +139,7 @@ fn adding_a_field_interrupts_no_query_on_the_others() {
     group.machine = open(group.machine.store().clone());
     assert_eq!(["*", "@t:all SORTBY t", "al* INFIELDS 1 t"].map(|query| total(&group, query)), [140; 3]);
     for query in ["* SORTBY n", "@u:all", "all INFIELDS 2 t u", "all", "-all", "al*"] {
-        assert_error(group.read(&format!("FT.SEARCH i {query}")), "LOADING");
+        assert_error(group.read(&format!("FT.SEARCH i {query}")), "INDEXING");
     }
 }
 

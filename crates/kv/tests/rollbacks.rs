@@ -220,7 +220,7 @@ fn exceeding_a_fixed_limit_undoes_the_whole_request() {
                 execute(&mut group, words(&["HSET", &number.to_string(), "v", &long(256 << 10)]));
             }
             let create = "FT.CREATE i SCHEMA v VECTOR FLAT 6 TYPE FLOAT64 DIM 32768 DISTANCE_METRIC L2";
-            check(prepare(group, &[create]), "FT.SEARCH i *", "LOADING");
+            check(prepare(group, &[create]), "FT.SEARCH i *", "INDEXING");
         },
     });
 }

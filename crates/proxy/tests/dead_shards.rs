@@ -21,12 +21,22 @@ fn requests_to_a_dead_shard_share_one_timeout() {
     script.pass(4_000);
     assert_eq!(script.send(1, "GET foo;GET bar"), ["x < GET foo", "a < GET bar"]);
     assert_eq!(script.reply_from(1, "a", ":1"), NOTHING);
-    assert_eq!(script.pass(600), ["1 < -NOREPLICAS", "1 < :1"]);
-    assert_eq!(script.send(1, "INCR foo;GET bar"), ["1 < -NOREPLICAS", "a < GET bar"]);
+    assert_eq!(script.pass(600), ["1 < -NOTREADY", "1 < :1"]);
+    assert_eq!(script.send(1, "INCR foo;GET bar"), ["1 < -NOTREADY", "a < GET bar"]);
     script.set(&["x"], Server::Serves(Role::Leader));
     script.reply_from(1, "a", ":1");
     script.pass(500);
     assert_eq!(script.send(1, "GET foo"), ["1 -> x"]);
+}
+
+/// go-redis resends a whole pipeline if its first reply is `NOREPLICAS`.
+#[test]
+fn only_the_last_request_of_a_pipeline_prompts_a_resend() {
+    let mut script = with_dead_shard();
+    assert_eq!(script.send(1, "INCR foo"), ["1 < -NOREPLICAS"]);
+    assert_eq!(script.send(2, "INCR foo;INCR foo"), ["2 < -NOTREADY", "2 < -NOREPLICAS"]);
+    assert_eq!(script.send(3, "INCR foo;INCR bar")[0], "3 < -NOTREADY");
+    assert_eq!(script.send(4, "INCR foo;*2"), ["4 < -NOTREADY"], "the next request is still arriving");
 }
 
 #[test]
@@ -45,7 +55,7 @@ fn without_a_timeout_requests_wait_for_a_majority() {
 #[test]
 fn a_refused_transaction_leaves_the_connection_open() {
     let lines = with_dead_shard().send(1, "WATCH foo;MULTI;INCR foo;EXEC;GET bar");
-    assert_eq!(lines, ["1 < -NOREPLICAS", "1 < +OK", "1 < -NOREPLICAS", "1 < -NOREPLICAS", "a < GET bar"]);
+    assert_eq!(lines, ["1 < -NOTREADY", "1 < +OK", "1 < -NOTREADY", "1 < -NOTREADY", "a < GET bar"]);
 }
 
 #[test]

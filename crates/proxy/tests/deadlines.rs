@@ -20,7 +20,15 @@ fn a_whole_pipeline_is_answered_within_five_seconds() {
     let mut script = with_requests(&["GET k"; 3_000].join(";"));
     script.set(&ALL, Server::Silent);
     assert_eq!(script.pass(4_400), NOTHING);
-    assert_eq!(script.pass(200), ["1 < -NOREPLICAS"; 3_000]);
+    assert_eq!(script.pass(200), [&["1 < -NOTREADY"; 2_999][..], &["1 < -NOREPLICAS"]].concat());
+}
+
+/// The rest may arrive after the cluster has recovered, and a resend would repeat its writes.
+#[test]
+fn a_pipeline_that_is_still_arriving_is_never_prompted_to_resend() {
+    let mut script = with_requests("GET k;*2");
+    script.set(&ALL, Server::Silent);
+    assert_eq!(script.pass(4_600), ["1 < -NOTREADY"]);
 }
 
 #[test]

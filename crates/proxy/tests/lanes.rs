@@ -83,7 +83,7 @@ fn a_killed_client_learns_of_each_executed_write() {
     let mut script = after_split();
     script.send(1, "GET bar;INCR foo;GET bar");
     script.reply_from(1, "x", ":1");
-    assert_eq!(script.notify_from(1, "x", Notice::Killed), ["1 < -NOREPLICAS", "1 < :1", "1 is closed"]);
+    assert_eq!(script.notify_from(1, "x", Notice::Killed), ["1 < -NOTREADY", "1 < :1", "1 is closed"]);
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn a_refusal_acknowledges_no_later_uncertain_write() {
     assert_eq!(script.notify(1, moved(FOO)), NOTHING);
     // No map names the new shard.
     let lines = (0..100).map(|_| script.pass(100)).find(|lines| !lines.is_empty());
-    assert_eq!(lines.unwrap(), ["1 < -NOREPLICAS", "1 -> a"]);
+    assert_eq!(lines.unwrap(), ["1 < -NOTREADY", "1 -> a"]);
     let lines = script.reply(1, "+OK");
     assert!(lines[0].ends_with("WRITE 1 2 2 INCR bar"), "{lines:?}");
 }

@@ -71,8 +71,12 @@ codes! {
     NotReady = "NOTREADY",
     /// The request may have been executed, or may still be.
     Unknown = "UNKNOWN",
-    /// Not executed: an import is in progress. From Redis, it means that the server is loading its
-    /// data.
+    /// Not executed: an import is in progress. Sessions record this reply.
+    Importing = "IMPORTING",
+    /// Not executed: a search index is too far behind its documents. Sessions record this reply.
+    Indexing = "INDEXING",
+    /// Redis is loading its data. Before feature level 5, this code also stands for
+    /// [`ErrorCode::Importing`] and [`ErrorCode::Indexing`].
     Loading = "LOADING",
     /// Not executed by this attempt: the request is too large or needs a higher feature level.
     OverLimit = "OVERLIMIT",
@@ -169,6 +173,14 @@ impl ErrorCode {
             self,
             TryAgain | Unknown | NoReplicas | ClusterDown | NotReady | ReadOnly | DiskFull | MaxClients
         )
+    }
+
+    /// Whether a client library may answer this code by resending other requests of the pipeline.
+    /// `docs/internals/design/pipelines.md` has each library's rule, and says where Pontoon may
+    /// send such a code.
+    pub const fn resends_pipeline(self) -> bool {
+        use ErrorCode::*;
+        matches!(self, NoReplicas | ClusterDown | TryAgain | ReadOnly | Loading | MaxClients)
     }
 }
 

@@ -125,7 +125,7 @@ async fn a_large_write_without_a_permit_is_refused_in_time() {
     let server = Server::with(settings, 16).await;
     let _full = take_all_permits(&server).await;
     let mut late = server.send([large_write(), frame(&["PING"])].concat()).await;
-    late.expect_line("-TRYAGAIN not executed: large writes").await;
+    late.expect_line("-NOTREADY not executed: large writes").await;
     late.expect("+PONG\r\n").await;
     server.assert_nothing_submitted();
 }
@@ -213,7 +213,7 @@ async fn requests_behind_a_timeout_are_refused_with_it() {
     let (server, mut client) = server_and_client().await;
     let (get, set) = (frame(&["KEYS", "pattern*"]), frame(&["SET", "k", "v"]));
     for (timeout, error) in [
-        (Answer::NotExecuted(NotExecuted::NoMajority), "-NOREPLICAS not executed"),
+        (Answer::NotExecuted(NotExecuted::NoMajority), "-NOTREADY not executed"),
         (Answer::Unknown(Unknown::TimedOut), "-UNKNOWN"),
     ] {
         // More bytes than the server's first read takes.
@@ -247,8 +247,8 @@ async fn large_writes_that_arrive_together_wait_only_once() {
     late.send([writes, frame(&["GET", "k"])].concat()).await;
     read_by_now(&server, 4).await;
     pass(Duration::from_secs(60 * 60)).await;
-    for _ in 0..4 {
-        late.expect_line("-TRYAGAIN not executed").await;
+    for code in ["-NOTREADY", "-TRYAGAIN", "-TRYAGAIN", "-TRYAGAIN"] {
+        late.expect_line(&format!("{code} not executed")).await;
     }
     late.send(frame(&["GET", "k"])).await;
     server.answer_single(Reply::Nil).await;
@@ -270,6 +270,36 @@ async fn a_refusal_never_prompts_a_client_to_repeat_later_writes() {
         server.core.answer(vec![(earlier.0, refused()), (later.0, write)]);
         client.expect_line(first).await;
         client.line().await;
+    }
+}
+
+/// The rest of the pipeline arrives after the refusal has ended, so it runs.
+#[tokio::test]
+async fn a_refusal_prompts_no_resend_of_a_pipeline_that_is_still_arriving() {
+    let (server, mut client) = server_and_client().await;
+    let later = frame(&["INCR", "b"]);
+    let (start, end) = later.split_at(5);
+    client.send([&frame(&["INCR", "a"])[..], start].concat()).await;
+    let first = server.next_requests(1).await[0].0;
+    server.core.answer(vec![(first, Answer::NotExecuted(NotExecuted::TimedOut))]);
+    client.expect_line("-NOTREADY not executed: ").await;
+    client.send(end.to_vec()).await;
+    server.answer_single(Reply::Integer(1)).await;
+    client.expect(":1\r\n").await;
+}
+
+#[tokio::test]
+async fn a_refusal_of_only_one_request_prompts_no_resend() {
+    let (server, mut client) = server_and_client().await;
+    for reason in
+        [NotExecuted::Rejoining, NotExecuted::NoOwner, NotExecuted::Refused(pontoon_kv::Refusal::NotOwner)]
+    {
+        client.send([frame(&["GET", "a"]), frame(&["INCR", "b"])].concat()).await;
+        let read = server.next_requests(1).await[0].0;
+        server.core.answer(vec![(read, Answer::NotExecuted(reason))]);
+        server.answer_single(Reply::Integer(1)).await;
+        client.expect_line("-NOTREADY not executed: ").await;
+        client.expect(":1\r\n").await;
     }
 }
 

@@ -309,8 +309,8 @@ async fn a_throttled_pipeline_is_refused_as_a_whole() {
     let first = server.next_requests(1).await;
     server.core.answer(vec![(first[0].0, Answer::NotExecuted(NotExecuted::NoMajority))]);
     tokio::time::resume();
-    for _ in 0..3 {
-        client.expect_line("-NOREPLICAS not executed").await;
+    for code in ["-NOTREADY", "-NOREPLICAS", "-NOREPLICAS"] {
+        client.expect_line(&format!("{code} not executed")).await;
     }
     server.assert_nothing_submitted();
 }

@@ -22,7 +22,7 @@ async fn notice(link: &mut Client, lines: usize) -> Notice {
 async fn a_link_requires_a_matching_version_and_cluster() {
     let server = Server::start().await;
     let mut early = server.send("PROXY BEGIN 5 00000000000000ab 0 4503599627370496 secret\r\n").await;
-    early.expect_line("-TRYAGAIN this server is starting").await;
+    early.expect_line("-NOTREADY this server is starting").await;
     let mut link = server.connect_proxy().await;
     for (request, error) in [
         (

@@ -54,6 +54,7 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (ClosesDuringPop, Test::Applications, 20),
     (ProxyForgetsWatch, Test::Proxy, 20),
     (ProxyForgetsPosition, Test::Script(Script::LocalReads), 20),
+    (RefusalInvitesResend, Test::Script(Script::ShardOutage), 5),
     (TimedOutPopDelivered, Test::Proxy, 20),
     (JournalMissesDelivery, Test::Script(Script::ProxyCrashes), 5),
     (JournalPopsIgnored, Test::Script(Script::ProxyCrashes), 5),

@@ -90,6 +90,8 @@ pub enum Script {
     ProxyCrashes,
     /// Every accepted document is found, with the score that the query has asked for
     Search,
+    /// While one shard is down, no error makes a library repeat the writes to another
+    ShardOutage,
     /// Writes that share a pipeline run once and in order, whatever fails
     SharedWrites,
     /// A split completes even if its new servers lag by more than the log's length
@@ -139,7 +141,7 @@ impl Script {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.log_bytes_max = Some(LOG_BYTES_MAX);
             }
-            Script::ProxyCrashes | Script::SharedWrites => {
+            Script::ProxyCrashes | Script::ShardOutage | Script::SharedWrites => {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.limits.session_ttl_ms = 300_000;
                 setup.steady_proxy_links = true;
@@ -183,6 +185,7 @@ impl Script {
             Script::PowerCuts => membership::power_cuts(world, leader),
             Script::ProxyCrashes => proxy_crashes::run(world, seed),
             Script::Search => complete_results::search(world, leader),
+            Script::ShardOutage => splits::shard_outage(world),
             Script::SharedWrites => shared_writes::run(world, seed),
             Script::ShortLogSplit => splits::short_log(world, leader),
             Script::SlowClock => clocks::slow_clock(world, leader),

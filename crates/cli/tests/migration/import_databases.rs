@@ -49,7 +49,7 @@ fn a_live_import_stays_inside_its_databases() {
     await_value(&cluster, 1, "7", "last", "1");
 
     for request in ["FLUSHALL", "SWAPDB 3 7", "MOVE own 7", "COPY own own DB 8"] {
-        assert!(other.error_of(request).starts_with("LOADING"), "{request}");
+        assert!(other.error_of(request).starts_with("IMPORTING"), "{request}");
     }
     run(other, "SET short 1 PX 1");
     wait_until("other keys expire", || words(other.call(&["INFO", "stats"])).contains("expired_keys:1"));

@@ -149,7 +149,7 @@ fn follows_all_commands(program: Program, own: &[&str]) {
     assert_eq!(connection.try_call(&restore), Some(Reply::Ok));
     importer.await_writes(connection);
     expect(&cluster, &[("GET u", "1"), ("XPENDING to g", "4500 1-1 4500-1 c 4500")]);
-    assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("LOADING"));
+    assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("IMPORTING"));
     importer.finish(&cluster);
     assert_equal(&cluster, &source);
     pontoon(&cluster, &["import", &source.url()]).expect(0, &["has already finished"]);
@@ -180,7 +180,7 @@ fn writes_are_refused_while_the_importer_awaits_a_snapshot() {
         let importer = Importer::start(&cluster, &source.url(), &[]);
         wait_until("the snapshot is due", || words(connection.call(&["INFO"])).contains("wait_bgsave"));
         assert!(importer.text().contains("waiting for a snapshot"), "{}", importer.text());
-        assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("LOADING"));
+        assert!(words(cluster.connect(1).call(&["SET", "k", "v"])).starts_with("IMPORTING"));
         importer
     };
     // An importer that gives up lets clients write again.

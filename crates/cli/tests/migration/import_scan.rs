@@ -124,7 +124,7 @@ fn a_rerun_copies_what_an_interrupted_import_has_left_and_nothing_else() {
         scan(&target, &url("", &source), &["--user", "mover"])
     };
     import("-config|set").expect(1, &["cannot copy the settings", "run the same command again"]);
-    assert!(target.connect(1).error_of("SET other 1").starts_with("LOADING"));
+    assert!(target.connect(1).error_of("SET other 1").starts_with("IMPORTING"));
     import("-acl|setuser").expect(1, &["cannot copy the user \"anna\""]);
     expect(&target, &[("SET other 1", "OK"), ("CONFIG GET sessions-max", "sessions-max 50")]);
     import("").expect(0, &["has already finished", "copied the user \"shop\""]);

@@ -41,6 +41,11 @@ pub trait Host {
         false
     }
 
+    /// Whether the driver had input that it hadn't passed in yet when the latest answer arrived.
+    fn has_input(&self) -> bool {
+        false
+    }
+
     /// Asks whether the connection may put up to 1,024 cheap requests in flight before the server
     /// has shown that it can keep up. A server must not grant this to many connections at once.
     fn admit_burst(&mut self) -> bool {
@@ -160,7 +165,7 @@ pub(super) fn wording(host: &impl Host) -> impl Wording {
         if let NotExecuted::Refused(Refusal::Moved(slot)) = *reason {
             return match host.owner(slot) {
                 address if address.is_empty() => reply::error(format_args!(
-                    "CLUSTERDOWN not executed: this server has no address for the shard that owns slot {slot}; \
+                    "NOTREADY not executed: this server has no address for the shard that owns slot {slot}; \
                      run `pontoon status` for advice"
                 )),
                 address => reply::error(Moved { slot, address }),
@@ -180,6 +185,11 @@ pub(super) fn wording(host: &impl Host) -> impl Wording {
             error => error,
         }
     }
+}
+
+/// Like [`wording`], but without a code that libraries retry unless `may_retry` is set.
+pub(super) fn wording_if(may_retry: bool, host: &impl Host) -> impl Wording {
+    move |reason: &NotExecuted| if may_retry { wording(host)(reason) } else { reply::refusal(reason, false) }
 }
 
 /// Protocol of the reply to the latest request, or `None` if the client wants no reply.

@@ -8,7 +8,7 @@ use pontoon_replica::{Answer, Request};
 use super::{
     ConnectionMachine, Host,
     followers::{Follower, Followers},
-    host::wording,
+    host::{wording, wording_if},
     running::Running,
 };
 use crate::{Progress, pubsub, reply};
@@ -132,12 +132,13 @@ impl<S> ConnectionMachine<S> {
             Progress::Replies(replies) => self.end_request(&running.timer, time, replies, host),
             Progress::Notices(notices) => self.pipeline.notify(notices),
             Progress::Answer(answer) => {
+                let may_retry = self.may_invite_retry(&answer, host);
                 self.refuse_after(&answer);
                 let (outcome, _) = reply::outcome(&answer, wording(host));
                 host.on_end(&running.timer, time, outcome);
                 match reply::notice(&answer, wording(host)) {
                     Some(notice) if host.is_proxied() => self.pipeline.notify([notice]),
-                    _ => self.reply(reply::answer(answer, wording(host)), host),
+                    _ => self.reply(reply::answer(answer, wording_if(may_retry, host)), host),
                 }
             }
             Progress::Disconnect(reason) => {

@@ -23,6 +23,7 @@ mod writes;
 use std::{mem, ops::Range};
 
 use bytes::Bytes;
+use pontoon_resp::ErrorCode;
 
 use self::read_ahead::KeysAhead;
 pub(crate) use self::{
@@ -270,6 +271,12 @@ impl<'a, 's> Call<'a, 's> {
     /// Whether a command's error also undoes the script and the transaction around it.
     pub(crate) fn is_aborted_by(&self, error: &CommandError) -> bool {
         error.is_over_limit() && self.rules().limits_undo_requests || self.crosses_import(error)
+    }
+
+    /// Returns the code for a request that must wait for an import or an index. Earlier levels use
+    /// `LOADING`, after which libraries resend the requests around it, although those have run.
+    fn waiting_code(&self, code: ErrorCode) -> ErrorCode {
+        if self.rules().avoids_loading_code { code } else { ErrorCode::Loading }
     }
 
     #[inline]

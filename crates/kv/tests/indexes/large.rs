@@ -181,10 +181,10 @@ fn documents_over_budget_fail_no_query() {
 #[test]
 fn a_query_waits_for_a_large_document_that_may_be_valid() {
     let mut group = sensors();
-    assert_error(search(&group, "small"), "LOADING not executed: index 'i' is being built");
+    assert_error(search(&group, "small"), "INDEXING not executed: index 'i' is being built");
     settle(&mut group);
     apply(&mut group, [Command::batch(["RENAME a x", "RENAME b y", "RENAME c z"].map(command))]);
-    assert_error(search(&group, "small"), "LOADING not executed: index 'i' is catching up");
+    assert_error(search(&group, "small"), "INDEXING not executed: index 'i' is catching up");
     settle(&mut group);
     assert_finds_one(&search(&group, "small"));
 }

@@ -1,7 +1,7 @@
 //! The encoded replies and pushes that the proxy generates or recognizes.
 
 use bytes::Bytes;
-use pontoon_resp::cluster::ShardId;
+use pontoon_resp::{ErrorCode, cluster::ShardId};
 
 use super::env::Env;
 
@@ -20,12 +20,6 @@ pub(super) const UNKNOWN: Bytes = Bytes::from_static(
      still be; check the data before retrying\r\n",
 );
 
-/// The error for a request that wasn't executed, but precedes one that may have been.
-pub(super) const NOT_READY: Bytes = Bytes::from_static(
-    b"-NOTREADY not executed: the proxy got no result from the cluster; don't retry the requests after \
-      this one\r\n",
-);
-
 /// The error for a request that can't be retried without breaking the connection's order.
 pub(super) const OVERTAKEN: Bytes =
     Bytes::from_static(b"-NOTREADY not executed: a later write on this connection came first\r\n");
@@ -37,15 +31,31 @@ pub(super) const INVALIDATE_ALL: Bytes = Bytes::from_static(b">2\r\n$10\r\ninval
 pub(super) const INVALIDATE_ALL_MESSAGE: Bytes =
     Bytes::from_static(b"*3\r\n$7\r\nmessage\r\n$20\r\n__redis__:invalidate\r\n$-1\r\n");
 
-/// Builds the error for a request that the proxy has given up on, and that wasn't executed.
-pub(super) fn unavailable(shard: ShardId, env: &Env) -> Bytes {
-    let reason =
-        env.router.problem_of(env.router.shard(shard), env.now).or_else(|| env.router.problem(env.now));
-    let reason = reason.unwrap_or_else(|| "no server responded in time".to_string());
-    Bytes::from(format!(
-        "-NOREPLICAS not executed: the proxy can't serve the request ({}); try again, or run `pontoon status`\r\n",
-        reason.replace(['\r', '\n'], " ")
-    ))
+/// The errors for the requests that the proxy has given up on, and that weren't executed.
+#[derive(Debug, Clone)]
+pub(super) struct Unavailable {
+    /// Makes some libraries resend the whole pipeline.
+    pub(super) for_pipeline: Bytes,
+    /// The error to use if a later request of the connection may run.
+    pub(super) for_request: Bytes,
+}
+
+impl Unavailable {
+    pub(super) fn new(shard: ShardId, env: &Env) -> Unavailable {
+        let reason =
+            env.router.problem_of(env.router.shard(shard), env.now).or_else(|| env.router.problem(env.now));
+        let reason = reason.unwrap_or_else(|| "no server responded in time".to_string());
+        let error = |code: ErrorCode, advice: &str| {
+            let text = format!(
+                "{code} not executed: the proxy can't serve the request ({reason}); {advice}, or run `pontoon status`"
+            );
+            error_frame(text.as_bytes())
+        };
+        Unavailable {
+            for_pipeline: error(ErrorCode::NoReplicas, "try again"),
+            for_request: error(ErrorCode::NotReady, "retry only this request"),
+        }
+    }
 }
 
 /// Encodes the text of an error as a reply.

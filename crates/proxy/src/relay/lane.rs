@@ -33,7 +33,7 @@ use super::{
     client::Client,
     context::Transaction,
     env::Env,
-    frames::{NOT_READY, error_frame, is_error, unavailable},
+    frames::{Unavailable, error_frame, is_error},
     link::{HeldFrames, Link, LinkEnd, Received},
     queue::{InFlight, Queue},
     request::{Kind, PendingRequest, Progress, Scope},
@@ -53,9 +53,9 @@ pub(super) struct Lane {
     context: LaneContext,
     deadline: Deadline,
     failover: Failover,
-    /// The error given to new requests after a failure, until the client's input is drained.
+    /// The errors given to new requests after a failure, until the client's input is drained.
     /// Otherwise the tail of a long pipeline could be executed after its head was refused.
-    refusal: Option<Bytes>,
+    refusal: Option<Box<Unavailable>>,
     /// See [`LinkEnd::is_paused`].
     is_paused: bool,
 }
@@ -568,7 +568,7 @@ impl Lane {
     /// Ends the requests that only this shard can answer, and refuses further ones for now.
     #[cold]
     fn give_up(&mut self, client: &mut Client, env: &mut Env) {
-        self.refusal = Some(unavailable(self.shard(), env));
+        self.refusal = Some(Box::new(Unavailable::new(self.shard(), env)));
         if env.router.is_unsharded() || self.queue().has_subscription_change() {
             return self.refuse_all(client, env);
         }
@@ -581,13 +581,15 @@ impl Lane {
     /// Fails the first `count` requests, after the link has been dropped.
     fn refuse_oldest(&mut self, count: usize, client: &mut Client, env: &mut Env) {
         assert_eq!(self.queue().sent(), 0, "a link has requests");
-        let refusal = self.refusal.clone().unwrap_or_else(|| unavailable(self.shard(), env));
+        let refusal = self.refusal.as_deref().cloned().unwrap_or_else(|| Unavailable::new(self.shard(), env));
         let last_unknown = self.queue().iter().take(count).rposition(PendingRequest::may_be_executed);
         self.outbox.keep_session_if_uncertain(client.inbox_mut());
         for at in 0..count {
-            // Some clients retry a whole pipeline if they find `NOREPLICAS` in an error.
-            let error = if Some(at) < last_unknown { NOT_READY } else { refusal.clone() };
-            self.refuse_first(error, client, env);
+            let first = self.queue().first().expect("the caller has counted it");
+            let others_may_run =
+                Some(at) < last_unknown || outage::may_run_later_requests(first, client, env.router);
+            let error = if others_may_run { &refusal.for_request } else { &refusal.for_pipeline };
+            self.refuse_first(error.clone(), client, env);
         }
         self.outbox.acknowledge_ended(client.inbox_mut());
     }

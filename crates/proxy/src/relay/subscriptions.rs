@@ -18,7 +18,7 @@ use pontoon_resp::cluster::{ShardId, Slot};
 use super::{
     client::{Change, Client},
     env::Env,
-    frames::{is_error, joined, unavailable},
+    frames::{Unavailable, is_error, joined},
     lane::Lane,
     lanes::Lanes,
     request::PendingRequest,
@@ -60,7 +60,7 @@ pub(super) fn advance_oldest_change(lanes: &mut Lanes, client: &mut Client, env:
         None => confirm_oldest_change(reply, lanes, client, env),
         Some(Some(owner)) => add_lane_with_copies(owner, lanes, client, env),
         Some(None) if env.router.refuses_unowned_slots() => {
-            fail_oldest_change(unavailable(ShardId::default(), env), lanes, client, env);
+            fail_oldest_change(Unavailable::new(ShardId::default(), env).for_request, lanes, client, env);
         }
         Some(None) => return false,
     }

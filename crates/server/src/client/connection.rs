@@ -223,6 +223,7 @@ impl<'a> Connection<'a> {
                 meter: meter::Meter::default(),
                 large_write: None,
                 delay: None,
+                has_input: false,
                 notices,
             },
             memory: service.core.memory().open(),

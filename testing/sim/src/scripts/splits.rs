@@ -1,6 +1,7 @@
 //! Splits under continuous write load.
 
 use pontoon_kv::{Change, Reply};
+use pontoon_proxy::Settings;
 use pontoon_replica::Request;
 
 use crate::{
@@ -48,6 +49,22 @@ pub(super) fn held_writes(world: &mut World, leader: Server) -> Result<(), Viola
     writers.run_until(world, HELD_US_MAX + ELECTION_US_MAX, |world| world.shards() == 2)?;
     let end = world.now() + 3 * SECOND;
     writers.run_until(world, HELD_US_MAX, |world| world.now() >= end)
+}
+
+/// The applications check their own replies, while the new shard is down for longer than the
+/// proxy's request timeout.
+pub(super) fn shard_outage(world: &mut World) -> Result<(), Violation> {
+    world.begin_splits(SplitPlan::QUIET);
+    world.await_shards(2)?;
+    let addresses = world.servers().map(|server| world.address_of(server)).collect();
+    world.add_proxy(addresses, Some(Settings::REQUEST_TIMEOUT));
+    world.add_applications();
+    world.run_for(SECOND)?;
+    let new_servers = 3..6;
+    new_servers.clone().for_each(|server| world.crash(server));
+    world.run_for(8 * SECOND)?;
+    new_servers.for_each(|server| world.start(server));
+    world.run_for(2 * SECOND)
 }
 
 /// The new servers flush nothing after their first snapshot. They restart in the child, twice.

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     check::{
         CacheRequest, Change, CounterRequest, FreshCache, JobDelivery, MessageOrder, ProgramOrder, Queue,
-        SlotOrder, Subscriber, Violation, ensure,
+        SafeResends, SlotOrder, Subscriber, Violation, ensure,
     },
     command::words,
     history::Outcome,
@@ -75,6 +75,7 @@ struct Application {
     expected: VecDeque<Expected>,
     order: ProgramOrder,
     counters: SlotOrder,
+    resends: SafeResends,
     subscriber: Subscriber,
     /// The cache of this connection, if the application has turned tracking on.
     cache: Option<FreshCache>,
@@ -148,7 +149,8 @@ impl Applications {
 
     /// Draws the next requests of an application.
     fn draw(&mut self, id: usize) -> Vec<(String, Expected)> {
-        let Application { role, rng, expected, subscriber, watches, cache, counters, .. } = &mut self.all[id];
+        let Application { role, rng, expected, subscriber, watches, cache, counters, resends, .. } =
+            &mut self.all[id];
         self.names += 1;
         let name = format!("name-{};", self.names);
         match role {
@@ -220,8 +222,13 @@ impl Applications {
                 requests.into_iter().map(|(text, meaning)| (text, Expected::Cache(meaning))).collect()
             }
             Role::Spreader => {
-                let requests = counters.draw(rng, &name, self.may_cross_slots).into_iter();
-                requests.map(|(text, own)| (text, own.map_or(Expected::Any, Expected::Own))).collect()
+                let requests = counters.draw(rng, &name, self.may_cross_slots);
+                let writes = |own| matches!(own, Some(CounterRequest::Add { increment: 1, .. }));
+                resends.on_pipeline(requests.iter().map(|(_, own)| writes(*own)));
+                requests
+                    .into_iter()
+                    .map(|(text, own)| (text, own.map_or(Expected::Any, Expected::Own)))
+                    .collect()
             }
             Role::Worker | Role::Subscriber { .. } | Role::KeySubscriber => Vec::new(),
         }
@@ -229,6 +236,7 @@ impl Applications {
 
     /// Checks a reply or a message of a connection to `shards`. Returns the name of its counter.
     fn on_reply(&mut self, id: usize, reply: Reply, shards: usize) -> Result<&'static str, Violation> {
+        self.all[id].resends.on_reply(&reply)?;
         let Application { role, expected, order, subscriber, watched, cache, redirect, .. } =
             &mut self.all[id];
         if let (Some(cache), Reply::Push(push)) = (&mut *cache, &reply) {
@@ -371,6 +379,7 @@ impl World {
                     expected: VecDeque::new(),
                     order: ProgramOrder::default(),
                     counters: SlotOrder::default(),
+                    resends: SafeResends::default(),
                     subscriber: Subscriber::default(),
                     cache: None,
                     watches: false,
@@ -457,6 +466,7 @@ impl World {
         (application.watches, application.watched) = (false, (false, None));
         application.cache = None;
         application.counters = SlotOrder::default();
+        application.resends = SafeResends::default();
         application.expected.clear();
     }
 }

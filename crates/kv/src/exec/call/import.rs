@@ -1,5 +1,7 @@
 //! Support for `IMPORT`, including the boundary between an open import and other writes.
 
+use pontoon_resp::ErrorCode;
+
 use super::{Call, State};
 use crate::{
     CommandError, Database, Encoding, Failure, Limits,
@@ -8,14 +10,9 @@ use crate::{
     store::layout::IMPORT,
 };
 
-/// Uses the code that Redis returns while loading its dataset, which many clients retry.
-const IMPORTING: CommandError = CommandError::new(
-    "LOADING not executed: an import is open; writes are disabled until `pontoon import --finish`",
-);
-const IMPORTING_DATABASE: CommandError = CommandError::new(
-    "LOADING not executed: the request writes to a database that is being imported; writes to it are \
-     disabled until `pontoon import --finish`",
-);
+const IMPORTING: &str = "an import is open; writes are disabled until `pontoon import --finish`";
+const IMPORTING_DATABASE: &str = "the request writes to a database that is being imported; writes to it are \
+                                  disabled until `pontoon import --finish`";
 const OUTSIDE: CommandError =
     CommandError::new("ERR not executed: this import can change only its own databases, and no functions");
 
@@ -29,7 +26,7 @@ impl Call<'_, '_> {
             let spec = part.spec();
             let writes = spec.has(WRITE) && !spec.has(ADMIN | INTERNAL | RUNS_SCRIPT);
             match (scope, self.is_imported()) {
-                (Scope::Cluster, false) if writes => return Err(IMPORTING.into()),
+                (Scope::Cluster, false) if writes => return Err(self.import_error(IMPORTING).into()),
                 (Scope::Databases(_), true)
                     if spec.is_in(Categories::SCRIPTING) && !spec.has(RUNS_SCRIPT) =>
                 {
@@ -52,16 +49,21 @@ impl Call<'_, '_> {
         let Some(scope @ Scope::Databases(_)) = self.open_import() else { return Ok(()) };
         match (self.is_imported(), scope.contains(database)) {
             (true, false) => Err(OUTSIDE),
-            (false, true) => Err(IMPORTING_DATABASE),
+            (false, true) => Err(self.import_error(IMPORTING_DATABASE)),
             _ => Ok(()),
         }
     }
 
     /// Whether the error comes from the boundary of an import. It undoes the whole request, because
-    /// clients retry after `LOADING`, and would repeat the writes to other databases.
+    /// clients retry it later, and would repeat the writes to other databases.
     pub(super) fn crosses_import(&self, error: &CommandError) -> bool {
         matches!(self.open_import(), Some(Scope::Databases(_)))
-            && [IMPORTING_DATABASE, OUTSIDE].contains(error)
+            && [self.import_error(IMPORTING_DATABASE), OUTSIDE].contains(error)
+    }
+
+    #[cold]
+    fn import_error(&self, reason: &str) -> CommandError {
+        format!("{} not executed: {reason}", self.waiting_code(ErrorCode::Importing)).into()
     }
 
     /// The data that counts as everything for this command, as in `FLUSHALL`.

@@ -53,6 +53,7 @@ const LEVEL_1: Rules = Rules {
     checks_geohashes: false,
     claim_drops_deleted: false,
     records_generations: false,
+    avoids_loading_code: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -112,6 +113,7 @@ const LEVEL_5: Rules = Rules {
     checks_geohashes: true,
     claim_drops_deleted: true,
     records_generations: true,
+    avoids_loading_code: true,
     ..LEVEL_4
 };
 
@@ -194,6 +196,8 @@ pub struct Rules {
     /// Whether the record of another shard has that shard's generation, and is never replaced with
     /// an older record.
     pub records_generations: bool,
+    /// Whether imports and lagging indexes have error codes of their own, instead of `LOADING`.
+    pub avoids_loading_code: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so

@@ -1,7 +1,10 @@
 //! Decides how a lane's requests end when their shard doesn't respond.
 
 use bytes::Bytes;
-use pontoon_kv::registry::{Reach, RequestPolicy};
+use pontoon_kv::{
+    mutants::{Mutant, planted},
+    registry::{Reach, RequestPolicy},
+};
 use pontoon_resp::cluster::Slot;
 
 use super::{
@@ -46,6 +49,14 @@ pub(super) fn may_use_any_shard(first: &PendingRequest, queue: &Queue, pin: Opti
         || matches!(Placement::of(first, pin), Placement::Slot(_))
         || matches!(first.kind, Kind::Multi | Kind::Exec { .. }) && has_exec();
     !must_stay
+}
+
+/// Whether the client has sent more after this request than its lane is sure to refuse. The rest of
+/// a long pipeline may outlast the refusal, and in a sharded cluster, any request may go elsewhere.
+pub(super) fn may_run_later_requests(request: &PendingRequest, client: &Client, router: &Router) -> bool {
+    let has_later = request.position + 1 < client.intake().count();
+    let has_input = !client.buffers().from_client.is_empty();
+    (has_input || has_later && !router.is_unsharded()) && !planted(Mutant::RefusalInvitesResend)
 }
 
 /// Answers a request in place of its shard, and returns the reply. `error` is for a request that

@@ -92,7 +92,7 @@ fn set_user(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> 
     let level = service.level();
     if service.settings.password.is_some() && !users.has_default_record() {
         let text =
-            "TRYAGAIN not executed: the default user's initial password is still being stored; try again";
+            "NOTREADY not executed: the default user's initial password is still being stored; try again";
         return Err(Reject::Other(text.to_string()));
     }
     // Check the rules here: the state machine gets passwords only as hashes, and doesn't know all

@@ -186,7 +186,7 @@ fn health(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Result
     Ok(later(async move {
         match diagnostics.health().await {
             health if wants_json => to_reply(&health),
-            health if health.leader.is_none() => reply::error(format_args!("NOREPLICAS {health}")),
+            health if health.leader.is_none() => reply::error(format_args!("NOTREADY {health}")),
             health => bulk(health.to_string()),
         }
     }))
@@ -322,7 +322,7 @@ fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
     }
     if replica.leader.is_none() {
         return Err(Reject::Other(
-            "NOREPLICAS not executed: there is currently no leader; try again, or run `pontoon status`"
+            "NOTREADY not executed: there is currently no leader; try again, or run `pontoon status`"
                 .to_string(),
         ));
     }
@@ -332,6 +332,6 @@ fn transfer(words: &[Bytes], _: &mut ConnectionState, service: &Service) -> Resu
 fn submit(input: Input, service: &Service) -> Result<Reply, Reject> {
     let submitted = service.core.try_submit(input.into());
     submitted
-        .map_err(|_| Reject::Other("TRYAGAIN not executed: this server is busy; try again".to_string()))?;
+        .map_err(|_| Reject::Other("NOTREADY not executed: this server is busy; try again".to_string()))?;
     Ok(Reply::Ok)
 }

@@ -40,7 +40,7 @@ pub(super) fn compare(
     };
     if service.core.status().replica.applied < index {
         return Err(Reject::Other(format!(
-            "TRYAGAIN not executed: entry {index} isn't applied yet; try again"
+            "NOTREADY not executed: entry {index} isn't applied yet; try again"
         )));
     }
     let compared = service.compared.get().cloned();

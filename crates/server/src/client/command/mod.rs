@@ -100,7 +100,7 @@ pub(crate) enum Reject {
     Command(#[from] CommandError),
     #[error(transparent)]
     Denied(#[from] Denied),
-    #[error("NOREPLICAS not executed: {}", pontoon_connection::reply::REJOINING)]
+    #[error("NOTREADY not executed: {}", pontoon_connection::reply::REJOINING)]
     Rejoining,
     #[error("{0}")]
     Moved(Moved),

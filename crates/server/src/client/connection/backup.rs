@@ -107,7 +107,7 @@ pub(super) async fn catch_up(core: &CoreHandle) -> Result<(), Reply> {
         Answer::Reply(Reply::Error(error)) => Err(reply::error(format_args!("ERR backup failed: {error}"))),
         Answer::Reply(_) => Ok(()),
         Answer::NotExecuted(reason) => Err(refusal(&reason, true)),
-        _ => Err(reply::error("NOREPLICAS backup failed: this server couldn't confirm that it's up to date")),
+        _ => Err(reply::error("NOTREADY backup failed: this server couldn't confirm that it's up to date")),
     }
 }
 

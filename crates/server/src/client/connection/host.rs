@@ -46,6 +46,8 @@ pub(super) struct ServerHost<'a> {
     pub(super) large_write: Option<(u32, Request, PermitFuture)>,
     /// Set after a write to a throttled database. Meanwhile, no further request is parsed.
     pub(super) delay: Option<Delay>,
+    /// See [`Host::has_input`].
+    pub(super) has_input: bool,
     pub(super) notices: watch::Receiver<Notice>,
 }
 
@@ -85,6 +87,10 @@ impl Host for ServerHost<'_> {
 
     fn has_batch(&self) -> bool {
         self.core.has_batch()
+    }
+
+    fn has_input(&self) -> bool {
+        self.has_input
     }
 
     fn admit_burst(&mut self) -> bool {

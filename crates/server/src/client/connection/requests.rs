@@ -270,6 +270,7 @@ impl Connection<'_> {
 
     fn answer(&mut self, answers: impl IntoIterator<Item = (u32, Answer)>) {
         let now = Instant::now().into_std();
+        self.host.has_input = !self.input.is_empty();
         for (number, answer) in answers {
             if let Answer::NotExecuted(NotExecuted::Busy(cause)) = answer {
                 self.host.service.core.metrics().overloads.add(cause);

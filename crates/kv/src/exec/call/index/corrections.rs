@@ -4,6 +4,7 @@
 //! A large document that has exceeded the budget stays an indexing failure until the background
 //! work has tried it again. Otherwise, every query would repeat an analysis that is likely to fail.
 
+use pontoon_resp::ErrorCode;
 use pontoon_search::{Analyzed, Corrections, FieldId, Unindexed, printable};
 
 use super::{SCAN_STEPS, StoredIndex, inconsistent, successor, update::LARGE_BYTES};
@@ -26,7 +27,7 @@ struct Collector<'i> {
 
 impl StoredIndex {
     /// Returns the differences between the index and its documents, for a query that uses no field
-    /// after `last_field`. Fails with `LOADING` if there are too many.
+    /// after `last_field`. Fails with `INDEXING` if there are too many.
     pub(crate) fn corrections(
         &self,
         call: &mut Call,
@@ -158,8 +159,9 @@ impl Collector<'_> {
             Some(progress) => format!("being built ({}% done)", (100.0 * progress) as u8),
             None => "catching up with changed, deleted or expired data".to_owned(),
         };
+        let code = call.waiting_code(ErrorCode::Indexing);
         let name = printable(&self.index.definition.name);
-        let text = format!("LOADING not executed: index '{name}' is {activity}; try again later");
+        let text = format!("{code} not executed: index '{name}' is {activity}; try again later");
         Err(FixedLimit::IndexBacklog.error_from(text).into())
     }
 }
