@@ -120,6 +120,10 @@ def client_command(tool, script, *arguments):
         # Debian's version of redis-rb warns about Sidekiq's deprecated calls.
         ".rb": ["RUBYOPT=-W0", "ruby"],
         ".php": ["php", "-d", "memory_limit=-1"],
+        ".go": [
+            *["GO111MODULE=off", "CGO_ENABLED=0", f"GOPATH={TOOLS / tool}/gocode", f"GOCACHE={TOOLS / tool}/cache"],
+            *[TOOLS / tool / "go/bin/go", "run"],
+        ],
     }
     return ["env", *interpreters[Path(script).suffix], SYSTEM / "clients" / script, *arguments]
 
