@@ -2,6 +2,7 @@
 
 mod costs;
 mod large;
+mod oversized;
 mod pacing;
 mod random;
 mod scan;

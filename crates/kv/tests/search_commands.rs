@@ -84,6 +84,17 @@ fn a_query_needs_read_access_to_every_key_of_every_prefix() {
 }
 
 #[test]
+fn only_a_user_who_may_read_an_oversized_document_learns_its_key() {
+    let mut group = Group::new();
+    group.execute(words(&["HSET", "a:secret", "t", &"x".repeat((1 << 20) + 1)]));
+    group.run("FT.CREATE i PREFIX 2 a: b: SCHEMA t TEXT");
+    for (rules, error) in [("~b:*", "NOPERM"), ("~a:* ~b:*", "'a:secret' is too large")] {
+        set_user(&mut group, &format!("+@search {rules}"));
+        assert_error(group.machine.read(&as_anna(&group, command("FT.SEARCH i *"))).unwrap(), error);
+    }
+}
+
+#[test]
 fn no_command_can_access_another_users_index() {
     let mut group = shop();
     set_user(&mut group, "+@search ~own:*");

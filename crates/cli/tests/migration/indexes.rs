@@ -113,8 +113,10 @@ fn a_document_with_too_many_terms_is_reported_and_imported() {
         let ended = import(&cluster, bytes, &["--check", ACCEPT]);
         assert!(!ended.expect(0, &report).text().contains("harmless"));
     }
-    import(&cluster, &log, &[ACCEPT]).expect(0, &report[..1]);
-    expect(&cluster, &[("HINCRBY large views 1", "1"), ("FT.SEARCH plain * NOCONTENT", "1 harmless")]);
+    import(&cluster, &log, &[ACCEPT]).expect(0, &[report[0], "the index will refuse queries"]);
+    expect(&cluster, &[("HINCRBY large views 1", "1")]);
+    assert!(cluster.connect(1).error_of("FT.SEARCH plain *").contains("'large' is too large"));
+    expect(&cluster, &[("DEL large", "1"), ("FT.SEARCH plain * NOCONTENT", "1 harmless")]);
 }
 
 #[test]

@@ -45,6 +45,9 @@ pub(crate) const DUE_LIST: &[u8] = b"";
 /// Name of the *dictionary*, which has the names of all lists of words. A fuzzy search jumps
 /// hundreds of times, and a jump in this tree is much cheaper than a new scan of the store.
 pub(crate) const DICTIONARY: &[u8] = b"\xff\xfe";
+/// Name of the list of a [new](IndexState::is_new) index's documents that
+/// [may be too large](DocumentRecord::may_be_too_large). Its orders and values are 0.
+pub(crate) const OVERSIZED: &[u8] = b"\xff\xfd";
 /// Order in the due list of a removed document. The value counts the postings already purged.
 pub(crate) const REMOVED: u64 = 0;
 /// Value in the due list of a document that expires as a whole.
@@ -63,6 +66,9 @@ pub(crate) struct IndexId(pub(crate) u64);
 pub(crate) struct IndexState {
     /// Whether maintenance has found corruption and stopped. All other fields are then zero.
     pub(crate) is_corrupt: bool,
+    /// Whether the index has yet to be complete for the first time. Until then, a query fails
+    /// rather than leave out a document that is too large.
+    pub(crate) is_new: bool,
     pub(crate) last_id: u64,
     pub(crate) totals: Totals,
     /// Store key of the head record at which the backfill continues. Empty once it's complete.
@@ -185,6 +191,11 @@ impl DocumentRecord {
         self.status == Status::OverBudget && self.fields > 0
     }
 
+    /// Whether the document is too large to index, or is large and hasn't been analyzed yet.
+    pub(crate) fn may_be_too_large(&self) -> bool {
+        matches!(self.status, Status::TooLarge | Status::OverBudget) || self.field_expiry == Some(DEFERRED)
+    }
+
     /// The document's posting in the due list, if any.
     pub(crate) fn due(&self) -> Option<ListEntry> {
         let of_key = self.end.filter(|_| self.status == Status::Indexed).map(|end| (end, KEY_EXPIRES));
@@ -285,7 +296,7 @@ impl Encoding for IndexState {
     fn write(&self, out: &mut Vec<u8>) {
         let Totals { documents, failures, length, bytes, removed } = self.totals;
         out.reserve(32);
-        out.push(self.is_corrupt.into());
+        out.push(if self.is_new { 2 } else { self.is_corrupt.into() });
         for number in [self.last_id, documents, failures, length, bytes, removed, self.visited] {
             put_varint(out, number);
         }
@@ -299,8 +310,13 @@ impl Encoding for IndexState {
     }
 
     fn read(from: &mut Decoder) -> Result<IndexState, DecodeError> {
+        let tag = from.byte()?;
+        if tag > 2 {
+            return Err(DecodeError::Tag { what: Self::NAME, tag });
+        }
         let mut state = IndexState {
-            is_corrupt: from.bool("is corrupt")?,
+            is_corrupt: tag == 1,
+            is_new: tag == 2,
             last_id: read_counter(from)?,
             totals: Totals {
                 documents: read_counter(from)?,

@@ -134,9 +134,11 @@ fn a_document_over_budget_can_be_imported_and_trimmed() {
     assert_eq!((summary(&group).documents, summary(&group).failures), (1, 0));
 }
 
-/// Starts to index a small document, and three that exceed the memory of writes and of queries.
+/// Starts to index a small document, and three that exceed the memory of writes and of queries. The
+/// index is from feature level 4, so it answers without them.
 fn sensors() -> Group {
-    let mut group = slow_group();
+    let mut group = Group::at_level(FeatureLevel::FOURTH);
+    group.set_limits(Limits { chunks_freed_max: 1, ..group.limits });
     let large = format!(r#"{{"name":"large","values":[{}1]}}"#, "1,".repeat(200_000));
     for key in ["a", "b", "c"] {
         apply(&mut group, [words(&["JSON.SET", key, "$", &large])]);
@@ -144,6 +146,7 @@ fn sensors() -> Group {
     run(&mut group, r#"JSON.SET small $ '{"name":"small","values":[1]}'"#);
     group.set_limits(Limits { write_memory_max: 16 << 20, value_bytes_max: 1 << 20, ..group.limits });
     run(&mut group, "FT.CREATE i ON JSON SCHEMA $.name AS name TEXT $.values[*] AS value NUMERIC");
+    assert_eq!(group.upgrade(), Outcome::Done);
     group
 }
 

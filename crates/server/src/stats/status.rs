@@ -24,6 +24,7 @@ pub struct IndexStatus {
     /// `None` once the backfill is complete.
     pub(crate) backfill_percent: Option<u8>,
     pub(crate) is_corrupt: bool,
+    pub(crate) is_blocked: bool,
     /// The keys that the index covers, which determine who may see it.
     #[serde(skip)]
     pub(crate) prefixes: Vec<Bytes>,
@@ -31,7 +32,7 @@ pub struct IndexStatus {
 
 impl From<IndexSummary> for IndexStatus {
     fn from(index: IndexSummary) -> IndexStatus {
-        let IndexSummary { documents, bytes, sketch_bytes, failures, is_corrupt, .. } = index;
+        let IndexSummary { documents, bytes, sketch_bytes, failures, is_corrupt, is_blocked, .. } = index;
         let database = index.database.number();
         let name = escape(&index.name);
         let backfill_percent = index.progress.map(|share| (100.0 * share) as u8);
@@ -45,6 +46,7 @@ impl From<IndexSummary> for IndexStatus {
             failures,
             backfill_percent,
             is_corrupt,
+            is_blocked,
             prefixes,
         }
     }

@@ -3,12 +3,14 @@
 //! Every change to a key passes through `Overlay::change_key`, which notes it for the indexes that
 //! cover the key. Before a command ends, [`update`] applies these notes within the command's
 //! savepoint and budget. Work that no command should wait for runs in the [`background`], and
-//! [`corrections`] keep queries exact until it has caught up.
+//! [`corrections`] keep queries exact until it has caught up. A new index refuses them while it
+//! has [`oversized`] documents.
 
 mod analysis;
 pub(crate) mod background;
 mod corrections;
 mod lifecycle;
+mod oversized;
 pub(crate) mod summary;
 mod update;
 pub(crate) mod verify;

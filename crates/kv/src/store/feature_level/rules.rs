@@ -54,6 +54,7 @@ const LEVEL_1: Rules = Rules {
     claim_drops_deleted: false,
     records_generations: false,
     avoids_loading_code: false,
+    new_indexes_are_complete: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -114,6 +115,7 @@ const LEVEL_5: Rules = Rules {
     claim_drops_deleted: true,
     records_generations: true,
     avoids_loading_code: true,
+    new_indexes_are_complete: true,
     ..LEVEL_4
 };
 
@@ -198,6 +200,8 @@ pub struct Rules {
     pub records_generations: bool,
     /// Whether imports and lagging indexes have error codes of their own, instead of `LOADING`.
     pub avoids_loading_code: bool,
+    /// Whether a new index refuses queries while one of its documents is too large to index.
+    pub new_indexes_are_complete: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so

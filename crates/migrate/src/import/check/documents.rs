@@ -79,9 +79,13 @@ impl Checker<'_> {
             if let Some((key, reason)) = index.last_failure {
                 let key = quoted(&key);
                 let name = quoted(&index.name);
+                let effect = match index.is_blocked {
+                    true => "; the index will refuse queries until you shorten or delete the document",
+                    false => "",
+                };
                 self.lose(
                     Loss::Indexes,
-                    format_args!("{key} will be stored, but left out of index {name}: {reason}"),
+                    format_args!("{key} will be stored, but left out of index {name}: {reason}{effect}"),
                 );
             }
         }

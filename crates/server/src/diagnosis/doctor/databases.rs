@@ -137,14 +137,23 @@ pub(super) fn backfill(case: &Case) -> Option<Problem> {
     Some(Problem::new(Cause::Backfill, sentence, case.redis_command(*database, "ft.info NAME")))
 }
 
-/// Reports the index with the most failures. Keys are left to `FT.INFO`, which checks permissions.
+/// Reports an index that refuses queries, or else the one with the most failures. Keys are left to
+/// the search commands, which check permissions.
 fn indexing_failures(case: &Case) -> Option<Problem> {
     let failing = || case.indexes.iter().filter(|index| index.failures > 0);
-    let IndexStatus { database, name, failures, .. } = failing().max_by_key(|index| index.failures)?;
-    let mut sentence = format!(
-        "Index \"{name}\" in database {database} is missing documents that can't be indexed ({failures} in \
-         total), so searches don't find them. FT.INFO shows the last one and the reason."
-    );
+    let IndexStatus { database, name, failures, is_blocked, .. } =
+        failing().max_by_key(|index| (index.is_blocked, index.failures))?;
+    let mut sentence = if *is_blocked {
+        format!(
+            "Index \"{name}\" in database {database} refuses queries, because a document is too large to \
+             index. Each query's error names such a document: shorten or delete it."
+        )
+    } else {
+        format!(
+            "Index \"{name}\" in database {database} is missing documents that can't be indexed ({failures} \
+             in total), so searches don't find them. FT.INFO shows the last one and the reason."
+        )
+    };
     if let others @ 1.. = failing().count() - 1 {
         sentence += &format!(" Other indexes with failures: {others}.");
     }

@@ -487,6 +487,18 @@ fn indexes_are_reported_for_failures_and_corruption() {
 }
 
 #[test]
+fn an_index_that_refuses_queries_is_reported_first() {
+    let members = voters(3);
+    let health = health(&voters(3), |_| {});
+    let indexes = [
+        IndexStatus { name: "new".into(), failures: 1, is_blocked: true, ..IndexStatus::default() },
+        IndexStatus { name: "old".into(), failures: 9, ..IndexStatus::default() },
+    ];
+    let problems = Case { indexes: &indexes, ..case(&health, &members, &[]) }.examine();
+    assert!(problems[0].sentence.contains("\"new\" in database 0 refuses queries"));
+}
+
+#[test]
 fn a_backfill_is_reported_with_the_name_of_its_index() {
     let members = voters(3);
     let health = health(&voters(3), |_| {});

@@ -3,9 +3,10 @@
 //!
 //! A large document that has exceeded the budget stays an indexing failure until the background
 //! work has tried it again. Otherwise, every query would repeat an analysis that is likely to fail.
+//! A new index makes its queries wait for that attempt.
 
 use pontoon_resp::ErrorCode;
-use pontoon_search::{Analyzed, Corrections, FieldId, Unindexed, printable};
+use pontoon_search::{Analyzed, Corrections, Error, FieldId, Unindexed, printable};
 
 use super::{SCAN_STEPS, StoredIndex, inconsistent, successor, update::LARGE_BYTES};
 use crate::{
@@ -42,6 +43,7 @@ impl StoredIndex {
         {
             return Err(Failure::Undecided);
         }
+        self.check_oversized(call)?;
         let mut collector = Collector { index: self, corrections: Corrections::default(), analyzed_bytes: 0 };
         collector.add_due(call)?;
         if self.state.is_backfilling() && last_field.unwrap_or(0) as u64 >= self.state.complete_fields {
@@ -126,7 +128,7 @@ impl Collector<'_> {
         // This fails if the key may have just expired. The due list lacks unvisited documents.
         call.exists(self.index.definition.database, &head)?;
         if old.is_some_and(|old| old.has_exceeded_budget()) && document_bytes(&head) >= LARGE_BYTES {
-            return Ok(());
+            return if self.index.state.is_new { self.give_up(call) } else { Ok(()) };
         }
         let analysis = match self.index.analyze(call, key, &head, None) {
             // The document may still fit the larger budget of the background work.
@@ -139,6 +141,9 @@ impl Collector<'_> {
             }
             analysis => analysis?,
         };
+        if self.index.state.is_new && matches!(analysis.result, Err(Error::TooLarge(_))) {
+            return Err(self.index.oversized_error(key));
+        }
         if let Ok(Analyzed { row, vectors }) = analysis.result {
             let documents = &mut self.corrections.documents;
             let id = id.unwrap_or(self.index.state.last_id + 1 + documents.len() as u64);

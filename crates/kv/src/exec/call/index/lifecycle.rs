@@ -39,13 +39,15 @@ impl StoredIndex {
     pub(crate) fn create(call: &mut Call, name: &Bytes, schema: Schema) -> Result<(), Failure> {
         call.spend(CATALOG_STEPS)?;
         let database = call.database();
+        let is_new = call.rules().new_indexes_are_complete;
         let is_same =
             |old: &&Arc<Definition>| old.database == database && old.name == name && *old.schema == schema;
         let retired = call.log().indexes.iter().find(is_same).cloned();
         if let Some(retired) = retired {
             let state = IndexState::load(call.reader(), retired.id)?;
+            let may_omit_documents = is_new && !state.is_new && state.is_backfilling();
             // Creating an index again is also the way to retry its failures.
-            if !state.is_corrupt && state.totals.failures == 0 {
+            if !state.is_corrupt && state.totals.failures == 0 && !may_omit_documents {
                 let revived = define(call, Definition { retired_until: None, ..(*retired).clone() })?;
                 return Ok(call.log().resize_index(&revived, 0, state.totals.bytes)?);
             }
@@ -54,7 +56,7 @@ impl StoredIndex {
         let id = IndexId(call.log().entry.new_value_id().0);
         let definition = define(call, Definition::new(id, database, name.clone(), schema)?)?;
         check_vector_paths(call, &definition, 0)?;
-        let mut index = StoredIndex { definition, state: IndexState::default() };
+        let mut index = StoredIndex { definition, state: IndexState { is_new, ..IndexState::default() } };
         if !index.definition.schema.skip_initial_scan {
             index.begin_backfill(call)?;
         }
@@ -64,6 +66,7 @@ impl StoredIndex {
     /// Replaces the schema by one with additional fields, and restarts the backfill.
     pub(crate) fn alter(mut self, call: &mut Call, schema: Schema) -> Result<(), Failure> {
         self.check_intact()?;
+        self.note_if_complete(call)?;
         let Definition { id, database, name, aliases, .. } = (*self.definition).clone();
         let altered = define(call, Definition { aliases, ..Definition::new(id, database, name, schema)? })?;
         check_vector_paths(call, &altered, self.definition.schema.fields.len())?;

@@ -9,7 +9,7 @@ use crate::{
     data::{
         collection::PostingList,
         counts::Counts,
-        index::{Catalog, IndexState, LAST_FAILURE, LIST, LastFailure},
+        index::{Catalog, IndexState, LAST_FAILURE, LIST, LastFailure, OVERSIZED},
     },
 };
 
@@ -43,9 +43,11 @@ pub struct IndexSummary {
     pub progress: Option<f64>,
     /// Whether the index was disabled because of corruption, and must be created again.
     pub is_corrupt: bool,
+    /// Whether the index is new, and refuses queries because of a document that is too large.
+    pub is_blocked: bool,
 }
 
-/// Describes all indexes of a state, oldest first. Reads four records per index, and one per
+/// Describes all indexes of a state, oldest first. Reads up to five records per index, and one per
 /// vector field.
 ///
 /// # Errors
@@ -89,6 +91,8 @@ impl StoredIndex {
         let record =
             if state.totals.failures > 0 { reader.get(&self.id().key(LAST_FAILURE, b""))? } else { None };
         let last_failure = record.and_then(|record| LastFailure::decode(record).ok());
+        let is_blocked =
+            state.is_new && last_failure.is_some() && reader.get(&self.id().key(LIST, OVERSIZED))?.is_some();
         let mut schema = definition.schema.as_ref().clone();
         schema.skip_initial_scan = false;
         Ok(IndexSummary {
@@ -107,6 +111,7 @@ impl StoredIndex {
                 .is_backfilling()
                 .then(|| (state.visited as f64 / self.backfill_keys(counts.keys).max(1) as f64).min(0.99)),
             is_corrupt: state.is_corrupt,
+            is_blocked,
         })
     }
 }

@@ -10,7 +10,8 @@ use crate::{
         collection::PostingList,
         index::{
             ChangeKind, DEFERRED, DICTIONARY, DUE_LIST, DocumentChange, DocumentRecord, IndexState,
-            LAST_FAILURE, LIST, LastFailure, REMOVED, RowRecord, STATE, Status, decode, document_bytes,
+            LAST_FAILURE, LIST, LastFailure, OVERSIZED, REMOVED, RowRecord, STATE, Status, decode,
+            document_bytes,
         },
         read_ahead::{Probe, Upcoming},
         record::{Chunked, Head},
@@ -91,7 +92,7 @@ impl StoredIndex {
             return Ok(());
         }
         let before = self.state.clone();
-        match work(self, call) {
+        match self.note_if_complete(call).and_then(|()| work(self, call)) {
             Err(Failure::Store(StoreError::Corrupt(_))) => {
                 call.unsaved.clear();
                 self.state = IndexState::corrupt();
@@ -323,8 +324,8 @@ impl StoredIndex {
         Ok(bytes)
     }
 
-    /// Replaces the record of a key, and adjusts the totals and the due list. An id that falls out
-    /// of use keeps its postings for now, so the cost doesn't depend on the document's size.
+    /// Replaces the record of a key, and adjusts the totals and the lists of records. An id that
+    /// falls out of use keeps its postings for now, so the cost doesn't depend on its size.
     pub(super) fn replace_document(
         &mut self,
         call: &mut Call,
@@ -343,6 +344,16 @@ impl StoredIndex {
             if let Some(due) = new_due {
                 self.edit(call, DUE_LIST, (due.order, due.id), Edit::Insert(due.value))?;
                 call.log().indexes.schedule(self.id(), due.order);
+            }
+        }
+        let [old_id, new_id] =
+            [old, new].map(|record| Some(record.filter(DocumentRecord::may_be_too_large)?.id));
+        if self.state.is_new && old_id != new_id {
+            if let Some(id) = old_id {
+                self.edit(call, OVERSIZED, (0, id), Edit::Remove)?;
+            }
+            if let Some(id) = new_id {
+                self.edit(call, OVERSIZED, (0, id), Edit::Insert(0))?;
             }
         }
         if let Some(old) = old {

@@ -16,8 +16,8 @@ use crate::{
     data::{
         collection::PostingList,
         index::{
-            Catalog, DICTIONARY, DOCUMENT, DUE_LIST, DocumentRecord, IndexId, LIST, REMOVED, ROW, RowRecord,
-            Status, Totals, decode, name_key,
+            Catalog, DICTIONARY, DOCUMENT, DUE_LIST, DocumentRecord, IndexId, LIST, OVERSIZED, REMOVED, ROW,
+            RowRecord, Status, Totals, decode, name_key,
         },
         record::Head,
     },
@@ -177,6 +177,9 @@ impl Check {
             self.expected_hash(call, key, head, record)?
         };
         self.totals.add(1, &record);
+        if self.index.state.is_new && record.may_be_too_large() {
+            self.toggle(OVERSIZED, ListEntry { order: 0, id: record.id, value: 0 });
+        }
         if let Some(due) = record.due() {
             self.toggle(DUE_LIST, due);
         }

@@ -50,8 +50,11 @@ function databases({ databases }) {
 }
 
 function indexes({ indexes }) {
-  const state = ({ is_corrupt, backfill_percent }) =>
-    (is_corrupt ? h("b.bad", "corrupt") : backfill_percent === null ? "ready" : `backfilling, ${backfill_percent}%`);
+  const state = ({ is_corrupt, is_blocked, backfill_percent }) => {
+    if (is_corrupt) return h("b.bad", "corrupt");
+    if (is_blocked) return h("b.bad", "document too large");
+    return backfill_percent === null ? "ready" : `backfilling, ${backfill_percent}%`;
+  };
   const row = index => [
     index.name, `${index.database}`, state(index), count(index.documents), h(index.failures ? "b.bad" : "span", count(index.failures)), bytes(index.bytes),
   ];
