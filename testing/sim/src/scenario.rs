@@ -174,10 +174,6 @@ impl Scenario {
             plan = SplitPlan { shards, concurrent_max: shards, ..plan };
             self.faults_for_us += SECOND * shards as u64;
         }
-        // A new shard inherits the proxy's sessions, and they don't expire while its clocks are slow.
-        if self.proxy && plan.clock_error_ms < 0 {
-            self.setup.config.limits.sessions_max = 100_000;
-        }
         self.setup.config.limits.cluster_mode = ClusterMode::Strict;
         if self.has_tiny_databases() {
             plan.pins.get_or_insert_default().set(TIMERS, Slot::new(self.setup.seed * 1_009 % 16_384));

@@ -49,13 +49,10 @@ impl World {
         if !is_calm && self.rng.chance(0.5) {
             self.schedule(SECOND, Event::Proxy(ProxyEvent::Memory(MemoryEvent::Shortage)));
         }
-        // Servers with tiny queues or messages would need minutes for the backlog of an outage.
-        let config = &self.setup.config;
-        let long_pipeline = if config.waiting_max > 400 && config.append_bytes_max > 200 { 400 } else { 3 };
         for _ in 0..self.rng.below(4) {
             let library = Library {
                 timeout_us: *self.rng.pick(&[100 * MS, 500 * MS, 2 * SECOND, 10 * SECOND]),
-                pipeline: *self.rng.pick(&[1, 2, long_pipeline]),
+                pipeline: *self.rng.pick(&[1, 1, 2, 2, 3, 3, 3, 400]),
                 pause_us_max: 300 * MS,
                 greets: self.rng.chance(0.7),
             };
