@@ -123,6 +123,13 @@ impl Decoder {
         Ok(byte)
     }
 
+    /// Consumes the next byte if it equals `byte`. Returns whether it did.
+    pub(crate) fn skip(&mut self, byte: u8) -> bool {
+        let is_next = self.data.get(self.at) == Some(&byte);
+        self.at += usize::from(is_next);
+        is_next
+    }
+
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let bytes = self
             .data

@@ -1,15 +1,15 @@
 //! The steps of a split, in the parent's log and in the child's.
 
 use pontoon_kv::{
-    Addresses, Applied, Change, ClusterId, ClusterMode, Command, ConfState, DirectoryId, Index, Levels,
-    Limits, Machine, MemberPurpose, MetadataVersion, NodeId, Outcome, Proposal, Refusal, Reply, SessionKind,
-    SplitRefusal, SplitStep, Term, acl::UserChange,
+    Addresses, Applied, Change, ClusterId, ClusterMode, Command, ConfState, DirectoryId, FeatureLevel, Index,
+    Levels, Limits, Machine, MemberPurpose, MetadataVersion, NodeId, Outcome, Proposal, Refusal, Reply,
+    SessionKind, SplitRefusal, SplitStep, Term, acl::UserChange,
 };
 use pontoon_resp::cluster::{ShardId, Slot};
 
 use crate::{
     common::*,
-    requeues::{pop, requeue},
+    requeues::{pop, requeue, write_all},
 };
 
 /// The key `a` is in the upper half of the slots, and `b` in the lower one.
@@ -197,6 +197,77 @@ fn a_child_requeues_a_pop_from_before_the_split() {
         assert_eq!(requeue(&mut child, session), integer(1));
     }
     assert_eq!(child.read("LRANGE a 0 -1"), Reply::Array(vec![value("job")]));
+}
+
+#[test]
+fn a_child_keeps_only_the_proxy_sessions_whose_pops_it_may_have_to_requeue() {
+    let mut group = Group::with(strict());
+    let long = "long".repeat(1_000);
+    for line in ["RPUSH a 1 2 3", "RPUSH b 1 2", "SADD {a}set 1", &format!("RPUSH {{a}}long {long}")] {
+        group.run(line);
+    }
+    let needed = [
+        pop(&mut group, &command("BLPOP a 0")),
+        pop(&mut group, &command("BLPOP {a}long 0")),
+        write_all(&mut group, &[command("LPOP a")]),
+        write_all(&mut group, &[command("SPOP {a}set 1")]),
+    ];
+    let unneeded = [
+        pop(&mut group, &command("BLPOP b 0")),
+        pop(&mut group, &command("BLPOP {a}empty 0")),
+        write_all(&mut group, &[]),
+        write_all(&mut group, &[command("LPOP b")]),
+        write_all(&mut group, &[command("LPOP {a}empty")]),
+        write_all(&mut group, &[command("LPOP a"), command("INCR {a}n")]),
+    ];
+    group.open_server();
+    let sessions = group.machine.sessions();
+    let (mut parent, mut child) = two_shards(group);
+    child.restart();
+    assert_eq!((parent.machine.sessions(), child.machine.sessions()), (sessions, needed.len()));
+    for session in needed {
+        assert!(matches!(requeue(&mut parent, session), Outcome::IdRefused(Refusal::Moved(_))));
+        assert_eq!(requeue(&mut child, session), integer(1));
+    }
+    for session in unneeded {
+        assert!(!matches!(requeue(&mut parent, session), Outcome::IdRefused(Refusal::Moved(_))));
+    }
+}
+
+#[test]
+fn a_pop_follows_the_pin_of_its_database_through_two_splits() {
+    let mut group = Group::with(strict());
+    group.apply_one(propose(Change::Pin { database: Default::default(), slot: Some(Slot::LAST) }));
+    group.run("RPUSH b job");
+    let session = pop(&mut group, &command("BRPOP b 0"));
+    let (_, mut child) = two_shards(group);
+    join(&mut child, None);
+    assert_eq!(begin(&mut child, 12_288), Outcome::Done);
+    let (mut child, mut grandchild) = two_shards(child);
+    assert_eq!(requeue(&mut child, session), id_refused(Refusal::Moved(Slot::LAST)));
+    assert_eq!(requeue(&mut grandchild, session), integer(1));
+}
+
+#[test]
+fn inherited_sessions_leave_room_for_the_childs_own_from_level_5() {
+    let fill = |group: &mut Group| {
+        let open = || match group.apply_one(opening(SessionKind::Client(Default::default()))) {
+            Outcome::Opened(session) => Some(session),
+            _ => None,
+        };
+        std::iter::from_fn(open).collect::<Vec<_>>()
+    };
+    for (level, room) in [(4, 0), (5, 8)] {
+        let mut group = Group::at_level(FeatureLevel(level));
+        group.set_limits(Limits { sessions_max: 8, level: FeatureLevel(level), ..strict() });
+        let inherited = fill(&mut group);
+        let (_, mut child) = two_shards(group);
+        assert_eq!((inherited.len(), fill(&mut child).len()), (8, room));
+        assert_eq!(child.once(inherited[0], 1, 1, command("INCR a")), integer(1));
+        child.restart();
+        assert_eq!(child.apply_one(close(inherited[0])), Outcome::Done);
+        assert_eq!(fill(&mut child).len(), usize::from(room == 0), "only a counted session frees a place");
+    }
 }
 
 pub(crate) fn copy_of(group: &Group) -> Proposal {

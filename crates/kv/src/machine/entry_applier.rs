@@ -231,9 +231,14 @@ impl EntryApplier<'_, '_> {
                 Ok(Outcome::Refused(Refusal::Overtaken))
             }
             Proposal::Admin { ref change, .. } => {
+                let shard = self.members.slots.shard();
                 let outcome = system::change(change, self.members, self.users, self.applied, self.state)?;
                 if matches!(change, Change::Users { .. } | Change::Adopt { .. }) {
                     self.sessions.close_orphans(self.users, self.state);
+                }
+                let is_new_shard = self.members.slots.shard() != shard;
+                if is_new_shard && self.members.limits.level.rules().prunes_inherited_sessions {
+                    self.sessions.inherit(self.members, self.state);
                 }
                 self.state.outbox.select_events(self.members.limits.event_flags());
                 self.state.expired.databases = self.members.limits.recording_databases;

@@ -59,6 +59,11 @@
 //! changes nothing in the client's session. For a `ONCE`, `Moved` takes precedence over
 //! `SessionUnknown`, because a library may send it to a shard that has never had the session.
 //!
+//! **A new shard** starts with a copy of its parent's sessions, and closes those that nobody can use
+//! there: the servers', and the proxies' unless they hold a pop that it may have to requeue. It
+//! can't tell which of the others are still needed, so these **inherited** sessions don't count
+//! toward its limit.
+//!
 //! A request for one kind of session that names a session of the other kind is refused, as if
 //! there were no such session.
 
@@ -75,8 +80,8 @@ pub use shares::{is_within_share, spare_for};
 pub(crate) use table::{Sessions, Use};
 
 use crate::{
-    ClusterTime, CommandError, FeatureLevel, Index, Proposals, Reader, Refusal, Reply, Seq, SessionId,
-    SessionKind, StoreError, WriteId, WriteKind,
+    ClusterTime, Command, CommandError, FeatureLevel, Index, Proposals, Reader, Refusal, Reply, Seq,
+    SessionId, SessionKind, StoreError, WriteId, WriteKind,
     codec::Encoding,
     commands::requeue::Pop,
     data::{overlay::Overlay, record::Chunked},
@@ -105,6 +110,8 @@ pub(crate) struct Session {
     active: ClusterTime,
     /// Whether the session differs from its stored record.
     dirty: bool,
+    /// Whether this is a client's session that was opened in an ancestor of this shard.
+    is_inherited: bool,
     kind: Kind,
 }
 
@@ -209,6 +216,24 @@ impl Client {
     /// The user to whom the recorded replies belong.
     fn user(&self) -> Principal {
         self.loan.as_ref().map_or(self.owner, |loan| loan.borrower)
+    }
+
+    /// Whether a new shard may get a request in this session. `owns` tells if it has a command's keys.
+    ///
+    /// A proxy retries a write in the shard that numbered it, and opens other sessions in the new
+    /// shard. Only a requeue follows its key there.
+    fn is_needed_after_split(&self, owns: impl Fn(&Command) -> bool) -> bool {
+        let Some(loan) = &self.loan else { return true };
+        match (&loan.pop, self.records.back().map(|last| &last.reply)) {
+            (Some(pop), Some(Recorded::Small(form))) => {
+                let requeue = decode(form).ok().and_then(|reply| pop.clone().inverse(reply));
+                requeue.is_some_and(|(push, _)| owns(&push))
+            }
+            // Reading all long replies to find their keys could take seconds.
+            (Some(_), Some(Recorded::Chunked(_))) => true,
+            // No other reply has elements.
+            _ => false,
+        }
     }
 
     /// Refuses a write whose sender may not use the session, or could see another user's reply.

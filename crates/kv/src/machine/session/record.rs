@@ -15,6 +15,9 @@ use crate::{
     store::layout::ValueId,
 };
 
+/// Precedes the kind of an inherited session. No kind begins with this byte.
+const INHERITED: u8 = 0x80;
+
 const CHUNKED: u8 = 0;
 const DEFERRED: u8 = 0xff;
 
@@ -29,6 +32,9 @@ impl Encoding for Session {
     fn write(&self, out: &mut Vec<u8>) {
         match &self.kind {
             Kind::Client(client) => {
+                if self.is_inherited {
+                    out.put_u8(INHERITED);
+                }
                 client.kind().write(out);
                 put_varint(out, self.active.0);
                 put_varint(out, u64::from(client.window));
@@ -53,13 +59,17 @@ impl Encoding for Session {
     }
 
     fn read(from: &mut Decoder) -> Result<Session, DecodeError> {
+        let is_inherited = from.skip(INHERITED);
         let kind = SessionKind::read(from)?;
         let active = ClusterTime(from.varint()?);
         let kind = match kind {
             SessionKind::Client(owner) => Kind::Client(read_client(owner, from)?),
+            SessionKind::Server if is_inherited => {
+                return Err(DecodeError::Invalid("a server's session is inherited"));
+            }
             SessionKind::Server => Kind::Server(Server { next: Seq(from.varint()?) }),
         };
-        Ok(Session { active, dirty: false, kind })
+        Ok(Session { active, dirty: false, is_inherited, kind })
     }
 }
 
@@ -142,8 +152,9 @@ mod tests {
         let proxy = Credentials { user: Principal(3), grant: Some(crate::Grant::of(b"secret")) };
         let client =
             Kind::Client(Client { reply_cost: 18, floor: Seq(7), records, ..Client::new(proxy, 256) });
-        for kind in [client, Kind::Server(Server { next: Seq(300) })] {
-            let session = Session { active: ClusterTime(1000), dirty: false, kind };
+        let server = Kind::Server(Server { next: Seq(300) });
+        for (kind, is_inherited) in [(client.clone(), false), (client, true), (server, false)] {
+            let session = Session { active: ClusterTime(1000), dirty: false, is_inherited, kind };
             let record = session.encode();
             assert_eq!(Session::decode(record.clone()), Ok(session));
             for at in 0..record.len() {

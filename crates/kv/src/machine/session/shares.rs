@@ -33,7 +33,9 @@ pub fn spare_for(held: u64) -> u64 {
 /// Resources of client sessions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Held {
+    /// The sessions that count toward the limit.
     pub(super) sessions: u64,
+    pub(super) inherited_sessions: u64,
     pub(super) replies: u64,
     /// The cost of the replies that are stored in chunks.
     pub(super) reply_cost: u64,
@@ -66,7 +68,10 @@ impl Shares {
 
     /// The users who own sessions.
     pub(super) fn owners(&self) -> impl Iterator<Item = Principal> {
-        self.by_user.iter().filter(|(_, held)| held.sessions > 0).map(|(user, _)| *user)
+        self.by_user
+            .iter()
+            .filter(|(_, held)| held.sessions + held.inherited_sessions > 0)
+            .map(|(user, _)| *user)
     }
 
     /// Records that a user holds `new` in place of `old`.
@@ -89,11 +94,16 @@ impl Shares {
 }
 
 impl Held {
-    pub(super) const NOTHING: Held = Held { sessions: 0, replies: 0, reply_cost: 0 };
-    pub(super) const SESSION: Held = Held { sessions: 1, ..Held::NOTHING };
+    pub(super) const NOTHING: Held = Held { sessions: 0, inherited_sessions: 0, replies: 0, reply_cost: 0 };
+
+    /// One session, without its replies.
+    pub(super) fn session(is_inherited: bool) -> Held {
+        Held { sessions: (!is_inherited).into(), inherited_sessions: is_inherited.into(), ..Held::NOTHING }
+    }
 
     fn replace(&mut self, old: Held, new: Held) {
         self.sessions = self.sessions + new.sessions - old.sessions;
+        self.inherited_sessions = self.inherited_sessions + new.inherited_sessions - old.inherited_sessions;
         self.replies = self.replies + new.replies - old.replies;
         self.reply_cost = self.reply_cost + new.reply_cost - old.reply_cost;
     }

@@ -7,8 +7,8 @@ use super::{
     shares::{Held, Shares},
 };
 use crate::{
-    ClusterTime, Command, Limits, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind, StoreError,
-    WriteId, WriteKind,
+    ClusterTime, Command, Limits, Members, Outcome, Reader, Refusal, Reply, Seq, SessionId, SessionKind,
+    StoreError, WriteId, WriteKind,
     codec::Encoding,
     commands::requeue::Pop,
     data::{overlay::Overlay, record::Chunked},
@@ -55,7 +55,7 @@ impl Sessions {
             let session = Session::decode(record).map_err(|error| corrupt("a session record", error))?;
             sessions.by_active.insert((session.active, id));
             if let Kind::Client(client) = &session.kind {
-                sessions.shares.replace(client.owner, Held::NOTHING, Held::SESSION);
+                sessions.shares.replace(client.owner, Held::NOTHING, Held::session(session.is_inherited));
                 sessions.shares.replace(client.user(), Held::NOTHING, client.replies());
             }
             sessions.by_id.insert(id, session);
@@ -106,12 +106,12 @@ impl Sessions {
         };
         let kind = match kind {
             SessionKind::Client(owner) => {
-                self.shares.replace(owner.user, Held::NOTHING, Held::SESSION);
+                self.shares.replace(owner.user, Held::NOTHING, Held::session(false));
                 Kind::Client(Client::new(owner, limits.session_window))
             }
             SessionKind::Server => Kind::Server(Server::new()),
         };
-        place.insert(Session { active: now, dirty: true, kind });
+        place.insert(Session { active: now, dirty: true, is_inherited: false, kind });
         self.by_active.insert((now, id));
         self.dirty.push(id);
         Outcome::Opened(id)
@@ -158,6 +158,32 @@ impl Sessions {
         let is_orphan = |kind| matches!(kind, SessionKind::Client(owner) if !known.contains(&owner.user));
         for (id, kind, _) in self.iter().filter(|(_, kind, _)| is_orphan(*kind)).collect::<Vec<_>>() {
             self.close(id, kind, state);
+        }
+    }
+
+    /// Closes the sessions that a new shard doesn't need, and marks the others as inherited.
+    #[cold]
+    pub(crate) fn inherit(&mut self, shard: &Members, state: &mut Overlay<'_>) {
+        let owns = |command: &Command| {
+            command.slots(shard.pins, shard.limits.level).any(|slot| shard.slots.contains(slot))
+        };
+        let mut unneeded = Vec::new();
+        for (id, session) in &mut self.by_id {
+            match &session.kind {
+                Kind::Client(client) if client.is_needed_after_split(owns) => {
+                    self.shares.replace(
+                        client.owner,
+                        Held::session(session.is_inherited),
+                        Held::session(true),
+                    );
+                    session.is_inherited = true;
+                    mark(*id, &mut session.dirty, &mut self.dirty);
+                }
+                _ => unneeded.push(*id),
+            }
+        }
+        for id in unneeded {
+            self.close(id, SessionKind::Server, state);
         }
     }
 
@@ -287,7 +313,7 @@ impl Sessions {
     fn remove(&mut self, id: SessionId, state: &mut Overlay<'_>) {
         let session = self.by_id.remove(&id).expect("a session in the order of expiry is open");
         if let Kind::Client(client) = session.kind {
-            self.shares.replace(client.owner, Held::SESSION, Held::NOTHING);
+            self.shares.replace(client.owner, Held::session(session.is_inherited), Held::NOTHING);
             self.shares.replace(client.user(), client.replies(), Held::NOTHING);
             for record in client.records {
                 if let Recorded::Chunked(chunked) = record.reply {
@@ -301,7 +327,7 @@ impl Sessions {
 
 impl Client {
     fn replies(&self) -> Held {
-        Held { sessions: 0, replies: self.records.len() as u64, reply_cost: self.reply_cost.into() }
+        Held { replies: self.records.len() as u64, reply_cost: self.reply_cost.into(), ..Held::NOTHING }
     }
 }
 

@@ -55,6 +55,7 @@ const LEVEL_1: Rules = Rules {
     records_generations: false,
     avoids_loading_code: false,
     new_indexes_are_complete: false,
+    prunes_inherited_sessions: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -116,6 +117,7 @@ const LEVEL_5: Rules = Rules {
     records_generations: true,
     avoids_loading_code: true,
     new_indexes_are_complete: true,
+    prunes_inherited_sessions: true,
     ..LEVEL_4
 };
 
@@ -202,6 +204,9 @@ pub struct Rules {
     pub avoids_loading_code: bool,
     /// Whether a new index refuses queries while one of its documents is too large to index.
     pub new_indexes_are_complete: bool,
+    /// Whether a new shard closes the sessions that it doesn't need, and exempts the others from
+    /// `sessions-max`.
+    pub prunes_inherited_sessions: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so
