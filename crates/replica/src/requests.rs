@@ -406,6 +406,7 @@ impl Requests {
 
     /// Schedules an immediate retry, because proposals may have been lost on the old connection.
     pub(crate) fn on_leader_reconnected(&mut self, applied: Index) {
+        self.session.on_leader_reconnected();
         self.repeat_at = Some(applied);
     }
 

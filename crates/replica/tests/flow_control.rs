@@ -71,3 +71,25 @@ fn reconnecting_to_the_leader_resends_lost_proposals() {
     assert_eq!(follower.step(Input::Reconnected(NodeId(3))), NOTHING);
     assert_eq!(follower.step(Input::Reconnected(NodeId(2))), ["n2 < propose 1"]);
 }
+
+#[test]
+fn a_flapping_link_costs_a_few_copies_per_write() {
+    const WRITES: usize = 200;
+    let mut follower = Script::follower();
+    let mut answers = 0;
+    for ticket in 1..=WRITES {
+        follower.client(ticket as u64, "INCR n");
+    }
+    let mut copies = 0;
+    for _ in 0..50 {
+        copies += follower.lose_forwarded().len();
+        follower.step(Input::Reconnected(NodeId(2)));
+    }
+    assert!(copies < 3 * WRITES, "{copies}");
+    // The window doubles with each round trip.
+    for _ in 0..=WRITES.ilog2() {
+        answers +=
+            follower.commit_forwarded().iter().filter(|line| line.starts_with(char::is_numeric)).count();
+    }
+    assert_eq!(answers, WRITES);
+}

@@ -30,7 +30,8 @@ const ABANDONED_MAX: usize = 4_096;
 ///
 /// The state machine also skips the rest of an entry whose replies are too large. If each attempt
 /// then had all writes, the log would grow with the square of their number. So there's a congestion
-/// window, as in TCP (RFC 5681): a gap halves the writes in flight, and each outcome adds one.
+/// window, as in TCP (RFC 5681): a gap or a reconnect halves the writes in flight, and each outcome
+/// adds one.
 ///
 /// A client's retry counts as a separate write here. The state machine deduplicates it by its
 /// [`WriteId`], just as if the retry had gone to another server.
@@ -245,6 +246,18 @@ impl ServerSession {
         }
     }
 
+    /// Shrinks the window for the attempt that follows a reconnect. That attempt ignores the gaps
+    /// in the present one, so a flapping link would otherwise log all writes again each time.
+    pub(crate) fn on_leader_reconnected(&mut self) {
+        if self.proposed > 0 {
+            self.proposed_max = self.halved_window();
+        }
+    }
+
+    fn halved_window(&self) -> usize {
+        self.proposed.div_ceil(2).max(1)
+    }
+
     /// Starts another attempt if there has been no outcome for too long.
     pub(crate) fn retry(&mut self, now: u64) {
         if self.proposed > 0 && now >= self.active_at + self.retry_timeout.ticks(self.retries) {
@@ -262,7 +275,7 @@ impl ServerSession {
             Outcome::Refused(Refusal::Gap { attempt }) => {
                 if attempt == self.attempt {
                     self.has_priority = at == 0;
-                    self.proposed_max = self.proposed.div_ceil(2).max(1);
+                    self.proposed_max = self.halved_window();
                     self.propose_again(now);
                 }
             }
