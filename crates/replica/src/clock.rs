@@ -20,7 +20,7 @@
 
 mod jump;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, mem};
 
 use pontoon_kv::{
     ClockMode, ClockState, ClusterTime, Index, NodeId, Term,
@@ -56,6 +56,10 @@ pub(crate) struct ClusterClock {
     logged: Option<(Index, ClockState)>,
     /// No applied entry after this one has changed the [`ClockState`].
     steady_since: Index,
+    /// On a follower: whether its log ends with a new leader's first entry, which has no stamp.
+    awaits_first_stamp: bool,
+    /// The latest state that `jump` has taken into account.
+    state: Option<ClockState>,
     jump: Jump,
 }
 
@@ -135,15 +139,40 @@ impl ClusterClock {
         self.uptime_ms.unwrap_or_default()
     }
 
-    /// On a follower, sets the clock to the time in the newest log entry or snapshot.
+    /// On a follower, sets the clock to the stamp of a new log entry. A leader's first stamp shows
+    /// how far it has caught up.
+    pub(crate) fn on_entry(&mut self, stamp: ClusterTime) {
+        let is_first_stamp = mem::replace(&mut self.awaits_first_stamp, stamp == ClusterTime(0));
+        if self.awaits_first_stamp {
+            return;
+        }
+        let before = ClusterTime(mem::replace(&mut self.now_ms, stamp.0));
+        if is_first_stamp {
+            self.on_caught_up(before);
+        }
+    }
+
+    pub(crate) fn awaits_first_stamp(&self) -> bool {
+        self.awaits_first_stamp
+    }
+
+    /// Sets the clock to the time of a snapshot, or of a new shard's first entry.
     pub(crate) fn on_stamp(&mut self, clock_ms: u64) {
         self.now_ms = clock_ms;
     }
 
     /// Takes note of a correction that this member has applied, at or before entry `committed`.
-    pub(crate) fn on_corrected(&mut self, before: ClockState, after: ClockState, committed: Index) {
+    pub(crate) fn on_corrected(&mut self, state: ClockState, committed: Index) {
         self.steady_since = committed;
-        self.jump.on_corrected(before.unix_ms(self.now()), after.unix_ms(self.now()), self.uptime_ms());
+        self.on_state(state);
+    }
+
+    /// Takes note of the latest state. One that precedes a catch-up in the log must come before it
+    /// here too, even if it isn't applied yet, or a reset would seem to undo that later jump.
+    pub(crate) fn on_state(&mut self, state: ClockState) {
+        if let Some(before) = self.state.replace(state) {
+            self.jump.on_moved(before.unix_ms(self.now()), state.unix_ms(self.now()), self.uptime_ms());
+        }
     }
 
     /// Advances a follower's clock, so that it's right if this member becomes the leader.
@@ -154,8 +183,20 @@ impl ClusterClock {
     /// Sets a new leader's clock, before it stamps its first entry.
     pub(crate) fn begin_term(&mut self, own: NodeId, voters: &[NodeId], state: ClockState) {
         self.bounds = self.bounds(own, voters);
+        self.on_state(state);
+        let before = self.now();
         self.catch_up(state, u64::MAX);
+        self.on_caught_up(before);
         self.jump.on_measured(0, self.uptime_ms());
+    }
+
+    /// Counts the time that a new leader has added as a jump.
+    fn on_caught_up(&mut self, before: ClusterTime) {
+        if before < self.now()
+            && let Some(state) = self.state
+        {
+            self.jump.on_moved(state.unix_ms(before), state.unix_ms(self.now()), self.uptime_ms());
+        }
     }
 
     /// Advances a leader's clock.
@@ -400,6 +441,72 @@ mod tests {
     fn a_reset_never_trusts_one_slow_clock() {
         let state = ClockState { mode: ClockMode::Reset, ..ClockState::default() };
         assert_eq!(Leader::new(2 * START_MS, state, [Some(-60_000), Some(0), None]).error_ms(), 0);
+    }
+
+    #[test]
+    fn a_catch_up_is_undone_but_not_beyond_the_last_logged_time() {
+        for (stamp_ms, error, expected) in [
+            // A new cluster, and a restarted one.
+            (0, 0, 0),
+            (START_MS - 60_000, 0, 0),
+            // The majority has returned too far.
+            (START_MS - 60_000, -600_000, -60_000),
+        ] {
+            let mut leader = Leader::new(stamp_ms, ClockState::default(), [Some(3_600_000); 3]);
+            leader.run([Some(3_600_000), Some(3_600_000), Some(error)]);
+            assert_eq!(leader.error_ms(), 3_600_000);
+            leader.run([Some(error); 3]);
+            assert!(leader.error_ms() > 3_500_000, "the majority must agree for ten seconds");
+            leader.real_ms += 25;
+            leader.report([Some(error); 3]);
+            leader.clock.advance(VOTERS[0], &VOTERS, leader.state, 25);
+            let state = leader.clock.correction(leader.state).expect("the jump is undone");
+            assert_eq!(state.unix_ms(leader.clock.now()), leader.real_ms.saturating_add_signed(expected));
+        }
+    }
+
+    /// Elects a follower that has just received entries with these stamps. 0 begins a term.
+    fn elect_after(stamps_ms: &[u64], errors: Errors) -> Leader {
+        let state = ClockState::default();
+        let mut leader = Leader { clock: ClusterClock::new(1, Index(0)), state, real_ms: START_MS };
+        leader.report(errors);
+        leader.clock.on_state(state);
+        stamps_ms.iter().for_each(|ms| leader.clock.on_entry(ClusterTime(*ms)));
+        leader.clock.begin_term(VOTERS[0], &VOTERS, state);
+        leader
+    }
+
+    #[test]
+    fn a_follower_remembers_the_catch_up_of_an_earlier_leader() {
+        let mut leader = elect_after(&[START_MS - 5_000, 0, START_MS + 3_600_000], RIGHT);
+        leader.run(RIGHT);
+        leader.run(RIGHT);
+        assert_eq!(leader.error_ms(), 0);
+    }
+
+    #[test]
+    fn a_reset_from_before_a_catch_up_does_not_cancel_it() {
+        let reset = ClockState { offset_ms: 3_600_000, ..ClockState::default() };
+        let clock = ClusterClock::new(START_MS + 3_600_000, Index(0));
+        let mut leader = Leader { clock, state: reset, real_ms: START_MS };
+        leader.report([Some(3_600_000); 3]);
+        leader.clock.on_state(ClockState::default());
+        leader.clock.begin_term(VOTERS[0], &VOTERS, reset);
+        leader.clock.on_corrected(reset, Index(1));
+        leader.run(RIGHT);
+        leader.run(RIGHT);
+        assert_eq!(leader.error_ms(), 0);
+    }
+
+    #[test]
+    fn the_time_that_a_follower_has_missed_is_no_jump() {
+        let slow = [Some(-600_000); 3];
+        for stamps_ms in [&[1_000, START_MS][..], &[1_000, 0, 6_000, START_MS]] {
+            let mut leader = elect_after(stamps_ms, slow);
+            leader.run(slow);
+            leader.run(slow);
+            assert_eq!(leader.error_ms(), -10_000, "{stamps_ms:?}");
+        }
     }
 
     #[test]

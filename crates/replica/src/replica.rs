@@ -25,7 +25,7 @@ mod withdrawals;
 use std::{collections::BTreeMap, sync::Arc};
 
 use pontoon_kv::{
-    ConfState, DiskSpace, Entry, Index, Members, NodeId, Principal, Seq, SessionId, Term,
+    ConfState, DiskSpace, Index, Members, NodeId, Principal, Seq, SessionId, Term,
     mutants::{Mutant, planted},
 };
 use raft::{GetEntriesContext, RawNode, StateRole, eraftpb};
@@ -116,7 +116,8 @@ impl Replica {
     pub fn new(config: Config, restored: Restored) -> Replica {
         let applied = restored.applied.index;
         let durable = restored.durable;
-        let clock = restored.applied.clock.0.max(latest_clock(&restored.entries));
+        // A new leader's first entry has no clock.
+        let clock = restored.entries.iter().map(|entry| entry.clock).fold(restored.applied.clock, Ord::max).0;
         let raft = raw_node(&config, restored);
         let writes = WriteQueue::new(DiskProgress::new(raft.store().last()));
         let mut replica = Replica {
@@ -395,10 +396,4 @@ fn raw_node(config: &Config, restored: Restored) -> RawNode<LogWindow> {
     let log = LogWindow::new(restored, config.log_bytes_max.map_or(1 << 20, |max| (max / 64).max(1)));
     let logger = slog::Logger::root(slog::Discard, slog::o!());
     RawNode::new(&raft_config, log, &logger).expect("the configuration and the restored state are valid")
-}
-
-/// Returns the latest cluster clock in these entries. That isn't always the last entry's, because a
-/// new leader's first entry has no clock.
-fn latest_clock(entries: &[Entry]) -> u64 {
-    entries.iter().map(|entry| entry.clock.0).max().unwrap_or_default()
 }

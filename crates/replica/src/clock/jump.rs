@@ -1,12 +1,15 @@
 //! Undoes a forward jump of the cluster's Unix time, once the servers' clocks have returned.
 //!
 //! A majority of clocks that is behind the cluster may itself be wrong, so that alone is no reason
-//! to follow it. But every member sees the corrections in the log, and its uptime tells it what the
-//! time would be without them. A leader goes back only that far, and only if the majority is closer
-//! to that time than to the cluster's.
+//! to follow it. But every member sees the jumps in the log, and its uptime tells it what the time
+//! would be without them. A leader goes back only that far, and only if the majority is closer to
+//! that time than to the cluster's.
+//!
+//! A **jump** is a correction, or the time that a new leader adds for an outage, since nothing tells
+//! an outage from clocks that were ahead at boot. Undoing it never passes the last time that was
+//! logged before it. A new cluster has no such time.
 //!
 //! This evidence is kept in memory, so it outlasts an election, but not a restart of every server.
-//! The time that a new leader adds for an outage isn't a jump, because no uptime contradicts it.
 
 use pontoon_kv::mutants::{Mutant, planted};
 
@@ -14,7 +17,7 @@ use pontoon_kv::mutants::{Mutant, planted};
 const AHEAD_MS_MIN: u64 = 1_000;
 /// How long a majority must agree that the cluster is ahead, in milliseconds.
 const AGREEMENT_MS: u64 = 10_000;
-/// A jump that has stood for this many milliseconds was probably right.
+/// A time that has stood for this many milliseconds without another jump is probably right.
 const MEMORY_MS: u64 = 24 * 3_600_000;
 
 #[derive(Debug, Default)]
@@ -29,13 +32,25 @@ pub(super) struct Jump {
 struct Origin {
     unix_ms: u64,
     uptime_ms: u64,
+    /// The sum of the jumps since then. A follower that replays a backlog gains far more than that
+    /// on its uptime.
+    jumps_ms: u64,
+    /// The uptime of the latest jump.
+    jumped_at_ms: u64,
 }
 
 impl Jump {
-    /// Takes note of a correction, given the cluster's Unix time before and after it.
-    pub(super) fn on_corrected(&mut self, before_ms: u64, after_ms: u64, uptime_ms: u64) {
+    /// Takes note of a jump or its reversal, given the cluster's Unix time before and after it.
+    pub(super) fn on_moved(&mut self, before_ms: u64, after_ms: u64, uptime_ms: u64) {
         if self.unjumped_ms(before_ms, uptime_ms).is_none() {
-            self.origin = Some(Origin { unix_ms: before_ms, uptime_ms });
+            self.origin =
+                Some(Origin { unix_ms: before_ms, uptime_ms, jumps_ms: 0, jumped_at_ms: uptime_ms });
+        }
+        if let Some(origin) = &mut self.origin {
+            origin.jumps_ms = origin.jumps_ms.saturating_add(after_ms).saturating_sub(before_ms);
+            if after_ms > before_ms + AHEAD_MS_MIN {
+                origin.jumped_at_ms = uptime_ms;
+            }
         }
         if self.unjumped_ms(after_ms, uptime_ms).is_none() {
             self.origin = None;
@@ -63,9 +78,27 @@ impl Jump {
 
     /// Returns the Unix time that the cluster would have without its jumps, if that is earlier.
     fn unjumped_ms(&self, shown_ms: u64, uptime_ms: u64) -> Option<u64> {
-        let origin = self.origin?;
+        let origin =
+            self.origin.filter(|origin| uptime_ms.saturating_sub(origin.jumped_at_ms) <= MEMORY_MS)?;
         let elapsed_ms = uptime_ms.saturating_sub(origin.uptime_ms);
-        let unjumped_ms = origin.unix_ms + elapsed_ms;
-        (elapsed_ms <= MEMORY_MS && unjumped_ms + AHEAD_MS_MIN < shown_ms).then_some(unjumped_ms)
+        let unjumped_ms = (origin.unix_ms + elapsed_ms).max(shown_ms.saturating_sub(origin.jumps_ms));
+        (unjumped_ms + AHEAD_MS_MIN < shown_ms).then_some(unjumped_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR_MS: u64 = 3_600_000;
+
+    #[test]
+    fn a_jump_is_remembered_for_a_day_however_old_the_one_before_it() {
+        let mut jump = Jump::default();
+        jump.on_moved(0, HOUR_MS, 0);
+        jump.on_moved(24 * HOUR_MS, 30 * HOUR_MS, 23 * HOUR_MS);
+        jump.on_measured(6 * HOUR_MS, 24 * HOUR_MS);
+        let undo_at = |hours: u64| jump.undo((hours + 7) * HOUR_MS, (hours + 1) * HOUR_MS, hours * HOUR_MS);
+        assert_eq!([undo_at(46), undo_at(48)], [Some(47 * HOUR_MS), None]);
     }
 }

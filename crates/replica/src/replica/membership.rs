@@ -183,12 +183,10 @@ impl Replica {
         self.requests.step_limits.configure(&members.limits, members.len());
         let before = std::mem::replace(&mut self.members, members);
         // The first report after a start changes nothing.
-        if !before.is_empty() && before.clock != self.members.clock {
-            self.clock.on_corrected(
-                before.clock,
-                self.members.clock,
-                Index(self.raft.raft.raft_log.committed),
-            );
+        if before.is_empty() {
+            self.clock.on_state(self.members.clock);
+        } else if before.clock != self.members.clock {
+            self.clock.on_corrected(self.members.clock, Index(self.raft.raft.raft_log.committed));
         }
         // The servers of a split's child leave without the usual pause between two steps.
         let has_left = |(_, member): (_, &Member)| member.leaving && member.purpose.is_split();

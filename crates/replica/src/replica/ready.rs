@@ -6,7 +6,7 @@ use pontoon_kv::{
 };
 use raft::{ProgressState, eraftpb};
 
-use super::{Replica, latest_clock};
+use super::Replica;
 use crate::{
     HardState, Message, MessageKind, convert,
     io::{Output, Persist},
@@ -142,9 +142,8 @@ impl Replica {
         entries: Vec<eraftpb::Entry>,
     ) {
         let entries: Vec<_> = entries.into_iter().map(convert::entry_from_raft).collect();
-        let stamp_ms = latest_clock(&entries);
-        if stamp_ms > 0 && !self.leads() {
-            self.clock.on_stamp(stamp_ms);
+        if !self.leads() {
+            self.follow_stamps(&entries);
         }
         let persist = Persist { sync: true, reset_to, hard_state, entries, ..Persist::default() };
         if let Some(persist) = self.writes.push(persist) {

@@ -32,11 +32,25 @@ impl Replica {
 
     /// Sets the clock of a new leader, whose log may contain a correction that isn't applied yet.
     pub(super) fn begin_clock(&mut self) {
-        let unapplied = self.unapplied_entries();
-        let correction =
-            unapplied.iter().rev().find_map(|entry| Some((Index(entry.index), correction_in(&entry.data)?)));
-        self.clock.set_logged(correction);
+        self.clock.set_logged(self.unapplied_correction());
         self.clock.begin_term(self.config.node, &self.voters(), self.clock_state());
+    }
+
+    /// Sets a follower's clock to the stamps of the entries that it has just appended.
+    pub(super) fn follow_stamps(&mut self, entries: &[Entry]) {
+        for entry in entries {
+            if self.clock.awaits_first_stamp()
+                && let Some((_, state)) = self.unapplied_correction()
+            {
+                self.clock.on_state(state);
+            }
+            self.clock.on_entry(entry.clock);
+        }
+    }
+
+    fn unapplied_correction(&self) -> Option<(Index, ClockState)> {
+        let unapplied = self.unapplied_entries();
+        unapplied.iter().rev().find_map(|entry| Some((Index(entry.index), correction_in(&entry.data)?)))
     }
 
     /// Returns the clock state that applies to this leader's next entry.
