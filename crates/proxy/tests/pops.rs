@@ -51,6 +51,26 @@ fn the_writes_before_a_timed_out_pop_are_executed() {
 }
 
 #[test]
+fn a_pop_is_requeued_if_the_write_before_it_is_never_answered() {
+    for (pop, has_later_writer) in [("LPOP foo", true), ("LPOP foo", false), ("BLPOP foo 0", true)] {
+        let mut script = with_pop("INCR n");
+        script.send(1, pop);
+        script.pass(100);
+        script.close(1);
+        if has_later_writer {
+            script.connect(2);
+            script.send(2, "INCR m");
+        }
+        script.pass(30_000);
+        assert!(
+            matches!(&script.requeues[..], [only] if only.ends_with("REQUEUE 1 3")),
+            "{pop}, {has_later_writer}: {:?}",
+            script.requeues
+        );
+    }
+}
+
+#[test]
 fn a_pop_stands_unless_its_client_timed_out_waiting_for_it() {
     for (requests, waited_ms, replies) in [
         ("LPOP foo", 20, "+job"),

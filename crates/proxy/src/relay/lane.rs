@@ -584,6 +584,9 @@ impl Lane {
         let refusal = self.refusal.as_deref().cloned().unwrap_or_else(|| Unavailable::new(self.shard(), env));
         let last_unknown = self.queue().iter().take(count).rposition(PendingRequest::may_be_executed);
         self.outbox.keep_session_if_uncertain(client.inbox_mut());
+        if client.lifecycle().has_left() {
+            self.outbox.abandon_refused_pop(count, client);
+        }
         for at in 0..count {
             let first = self.queue().first().expect("the caller has counted it");
             let others_may_run =

@@ -354,6 +354,18 @@ impl Outbox {
         self.queue.truncate(0);
     }
 
+    /// Makes the router requeue a pop among the first `count` requests, which are about to fail
+    /// although their client has left. It may have been executed behind an unanswered write.
+    pub(super) fn abandon_refused_pop(&mut self, count: usize, client: &Client) {
+        let is_abandoned = |request: &PendingRequest| {
+            let is_last = request.position + 1 == client.intake().count();
+            self.session.is_last_pop(request.seq) && (request.kind.blocks() || is_last)
+        };
+        if self.queue.iter().take(count).any(is_abandoned) {
+            self.session.abandon_pop();
+        }
+    }
+
     /// Returns the session to the router. If a write may still execute, the router fences the
     /// session, and connections that came after `closed` wait for that.
     pub(super) fn end_session(&mut self, closed: Stamp, router: &mut Router) {

@@ -214,12 +214,13 @@ impl Session {
     /// Closes the session in the shard. Connections that came after `closed` wait for that.
     pub(super) fn fence(&mut self, closed: Stamp, shard: &mut Shard) {
         match mem::take(self) {
-            Session::Abandoned(pooled) => {
-                shard.sessions.requeue(pooled.session, pooled.next);
-                shard.barriers.begin_fence(pooled.session, closed);
-            }
-            Session::InUse(pooled) | Session::Kept(pooled) => {
-                shard.sessions.close(pooled.session);
+            Session::InUse(pooled) | Session::Kept(pooled) | Session::Abandoned(pooled) => {
+                // A pop may have been executed even while it seemed to wait behind other requests.
+                if pooled.ends_with_pop {
+                    shard.sessions.requeue(pooled.session, pooled.next);
+                } else {
+                    shard.sessions.close(pooled.session);
+                }
                 shard.barriers.begin_fence(pooled.session, closed);
             }
             Session::Shared(claim, _) => {
