@@ -1,6 +1,7 @@
 //! Checks of the properties that must hold in every run, one per file.
 
 mod arrival_order;
+mod bounded_copies;
 mod bounded_memory;
 mod clock_rate;
 mod cluster_clock;
@@ -32,8 +33,9 @@ use pontoon_kv::{ClusterTime, Entry, Index, NodeId};
 use pontoon_replica::{Message, Role, Status};
 
 use self::{
-    clock_rate::ClockRate, cluster_clock::ClusterClock, durable_majority::DurableMajority,
-    election_safety::ElectionSafety, leader_completeness::LeaderCompleteness, log_matching::LogMatching,
+    bounded_copies::BoundedCopies, clock_rate::ClockRate, cluster_clock::ClusterClock,
+    durable_majority::DurableMajority, election_safety::ElectionSafety,
+    leader_completeness::LeaderCompleteness, log_matching::LogMatching,
     state_machine_safety::StateMachineSafety,
 };
 use crate::world::{Disk, DiskLog, Synced};
@@ -97,6 +99,7 @@ pub(crate) struct Checks {
     durable_majority: DurableMajority,
     cluster_clock: ClusterClock,
     pub(crate) clock_rate: ClockRate,
+    pub(crate) bounded_copies: BoundedCopies,
     /// For each server: its term, and whether it was the leader, after the last iteration of its
     /// core loop.
     seen: BTreeMap<NodeId, (u64, bool)>,
@@ -112,6 +115,7 @@ impl Checks {
             durable_majority: DurableMajority::new(initial_members, Index(0)),
             cluster_clock: ClusterClock::default(),
             clock_rate: ClockRate::default(),
+            bounded_copies: BoundedCopies::default(),
             seen: BTreeMap::new(),
         }
     }
@@ -128,6 +132,7 @@ impl Checks {
             durable_majority: DurableMajority::new(initial_members, Index(cut.0 + 1)),
             cluster_clock: self.cluster_clock.until(cut),
             clock_rate: self.clock_rate.until(cut),
+            bounded_copies: BoundedCopies::default(),
             seen: BTreeMap::new(),
         }
     }
@@ -167,6 +172,7 @@ impl Checks {
         for entry in entries {
             self.state_machine_safety.on_apply(entry)?;
             self.clock_rate.on_apply(entry)?;
+            self.bounded_copies.on_apply(entry)?;
             self.leader_completeness.on_commit(entry, status.term);
             self.durable_majority.on_apply(entry, disks)?;
         }

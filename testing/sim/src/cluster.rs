@@ -8,6 +8,7 @@ use pontoon_kv::Reply;
 use crate::{
     check::{Violation, ensure},
     counts::Counts,
+    deadline::{Backlog, wait_while_progressing},
     history::{Op, Outcome},
     linearizability::{Action, Operation},
     time::SECOND,
@@ -52,6 +53,11 @@ pub trait Cluster {
     fn outcome(&self, op: Op) -> Option<Outcome>;
 
     fn in_flight(&self) -> usize;
+
+    /// The work whose decline counts as [progress](crate::deadline).
+    fn backlog(&self) -> Backlog {
+        Backlog { requests: self.in_flight() as u64, ..Backlog::default() }
+    }
 
     fn operations(&self) -> Vec<Operation>;
 
@@ -139,9 +145,9 @@ pub fn await_leader(cluster: &mut dyn Cluster) -> Result<Server, Violation> {
     leader.ok_or_else(|| Violation::new("a cluster has a leader", "there is none".to_string()))
 }
 
-/// Waits up to a minute for the reply to a request.
+/// Waits for the reply to a request, for up to a minute without progress.
 pub fn reply(cluster: &mut dyn Cluster, op: Op) -> Result<Reply, Violation> {
-    wait_until(cluster, 60 * SECOND, |cluster| cluster.outcome(op).is_some())?;
+    wait_while_progressing(cluster, 60 * SECOND, |cluster| cluster.outcome(op).is_some())?;
     match cluster.outcome(op) {
         Some(Outcome::Reply(reply)) => Ok(reply),
         outcome => Err(Violation::new("a request gets a reply", format!("request {op}: {outcome:?}"))),

@@ -17,6 +17,7 @@ pub mod client;
 pub mod cluster;
 pub mod command;
 pub mod counts;
+pub mod deadline;
 pub mod divergence;
 pub mod gray;
 pub mod history;

@@ -252,6 +252,10 @@ impl Scenario {
         world.check_applications(&healthy)?;
         let shards = world.by_group(&healthy);
         shards.iter().try_for_each(|servers| world.repair_clock(servers[0]))?;
+        // A drifting timer would set the clock off again.
+        if self.faults.kinds.contains(&FaultKind::ClocksAhead) && self.setup.drift_percent == 0 {
+            world.check_boot_ahead(&shards[self.setup.seed as usize % shards.len()])?;
+        }
         world.check_archive()?;
 
         // Unused sessions expire. Servers and clerks keep their own sessions alive.

@@ -7,6 +7,7 @@ mod figure_8;
 mod hanging_disk;
 mod hanging_reads;
 mod import;
+mod inherited_sessions;
 mod late_round;
 mod late_snapshot;
 mod local_reads;
@@ -44,6 +45,8 @@ pub enum Script {
     BlockedCallsEnd,
     /// Members that are two changes behind can't elect a leader under the old membership
     CandidateBehind,
+    /// A new and a restarted cluster repair clocks that were ahead at boot, despite an election
+    ClockAheadAtBoot,
     /// The cluster undoes a jump of all clocks despite an election, but follows no other step back
     ClockRepair,
     /// An operator resets a clock that ran a year ahead, and keys keep their TTLs
@@ -72,6 +75,8 @@ pub enum Script {
     HeldWrites,
     /// An import writes each operation once, and lets no key expire, whatever fails
     Import,
+    /// The sessions that a new shard inherits leave room for those of a proxy's blocked workers
+    InheritedSessions,
     /// The answer to an earlier ReadIndex round doesn't count for a later one
     LateRound,
     /// A learner's read doesn't confirm that a deposed leader still leads
@@ -146,6 +151,12 @@ impl Script {
                 setup.config.limits.session_ttl_ms = 300_000;
                 setup.steady_proxy_links = true;
             }
+            Script::InheritedSessions => {
+                setup.config.limits.cluster_mode = ClusterMode::Strict;
+                setup.config.limits.session_ttl_ms = 300_000;
+                setup.config.limits.sessions_max = inherited_sessions::SESSIONS_MAX;
+                setup.steady_proxy_links = true;
+            }
             // The lowest budget lowers the limit on deliveries.
             Script::PendingEntries => setup.config.limits.write_steps_max = 1 << 17,
             Script::HangingDisk => {
@@ -155,6 +166,9 @@ impl Script {
             _ => {}
         }
         let world = &mut World::new(setup, trace);
+        if self == Script::ClockAheadAtBoot {
+            clocks::set_all(world, clocks::BOOT_ERROR_S);
+        }
         world.run_for(3 * SECOND)?;
         let leader = world.leader();
         let leader = leader.ok_or_else(|| Violation::new("a cluster has a leader", "none".to_string()))?;
@@ -162,6 +176,7 @@ impl Script {
             Script::ArrivalOrder => arrival_order::reads(world, leader),
             Script::BlockedCallsEnd => blocked_calls_end(world, leader),
             Script::CandidateBehind => membership::candidate_behind(world, leader),
+            Script::ClockAheadAtBoot => clocks::ahead_at_boot(world, leader),
             Script::ClockRepair => clocks::clock_repair(world, leader),
             Script::ClockReset => clocks::clock_reset(world, leader),
             Script::DelayedSubscription => arrival_order::delayed_subscription(world, leader),
@@ -176,6 +191,7 @@ impl Script {
             Script::HangingReads => hanging_reads::run(world, leader),
             Script::HeldWrites => splits::held_writes(world, leader),
             Script::Import => import::run(world, seed),
+            Script::InheritedSessions => inherited_sessions::run(world),
             Script::LateRound => late_round::run(world, leader),
             Script::LocalReads => local_reads::run(world),
             Script::LearnerReads => membership::learner_reads(world, leader),

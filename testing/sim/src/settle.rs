@@ -8,7 +8,8 @@ use pontoon_kv::Reply;
 
 use crate::{
     check::{Violation, check_exactly_once, ensure},
-    cluster::{Cluster, Server, outcome, reply, wait_until},
+    cluster::{Cluster, Server, outcome, reply},
+    deadline::{Deadline, wait_while_progressing},
     history::Outcome,
     linearizability::{Action, CheckResult, Operation, check},
     time::{MS, SECOND},
@@ -24,13 +25,13 @@ const SERVES_WITHIN_US: u64 = 10 * SECOND;
 pub fn settle(cluster: &mut dyn Cluster) -> Result<Vec<Server>, Violation> {
     cluster.heal();
     cluster.stop_clients();
-    let ended = wait_until(cluster, REQUESTS_END_WITHIN_US, |cluster| cluster.in_flight() == 0)?;
+    let ended = wait_while_progressing(cluster, REQUESTS_END_WITHIN_US, |cluster| cluster.in_flight() == 0)?;
     ensure!(ended, "requests end", "{} don't", cluster.in_flight());
     let servers = cluster.members()?;
     for server in &servers {
-        let start = cluster.now();
+        let mut deadline = Deadline::new(cluster, SERVES_WITHIN_US);
         while !serves(cluster, *server)? {
-            let in_time = cluster.now() < start + SERVES_WITHIN_US;
+            let in_time = !deadline.has_passed(cluster);
             ensure!(in_time, "every server serves after the faults", "server {server} doesn't");
             cluster.run_for(100 * MS)?;
         }

@@ -24,6 +24,7 @@ fn some_seeds_pass() {
         "recorded timers",
         "batches with a slice of expiry",
         "deferred ticks",
+        "clock repairs after a boot",
     ] {
         assert!(total.get(reached) > 0, "no {reached}:\n{total}");
     }

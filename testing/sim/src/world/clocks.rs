@@ -21,7 +21,15 @@ const FAR_AHEAD_MS: i64 = 3_600_000;
 /// Maximum error of the cluster's Unix time after a repair, in milliseconds.
 const REPAIRED_MS: u64 = 1_000;
 
+/// Time limit for the cluster's Unix time to follow a majority's clocks, in microseconds.
+const REPAIRS_WITHIN_US: u64 = 20 * SECOND;
+
 impl World {
+    /// The time that a right clock shows.
+    pub(crate) fn real_unix_ms(&self) -> u64 {
+        EPOCH_MS + self.now / MS
+    }
+
     /// Sets the error of a server's clock, which persists across restarts. Its ticks don't change.
     pub fn set_clock_error(&mut self, server: Server, error_ms: i64) {
         trace!(self, "n{}'s clock is off by {error_ms} ms", label(server));
@@ -41,10 +49,12 @@ impl World {
         self.servers().for_each(|server| self.set_clock_error(server, FAR_AHEAD_MS));
     }
 
-    /// Corrects all clocks, and asks a server for a reset. The request may get lost.
-    pub(super) fn correct_clocks(&mut self, contact: Server) {
+    /// Corrects all clocks, and asks the `contact` for a reset. The request may get lost.
+    pub(super) fn correct_clocks(&mut self, contact: Option<Server>) {
         self.servers().for_each(|server| self.set_clock_error(server, 0));
-        if self.is_running(contact) {
+        if let Some(contact) = contact
+            && self.is_running(contact)
+        {
             self.request_directly(contact, Request::Change(Change::ResetClock));
         }
     }
@@ -74,11 +84,47 @@ impl World {
         Ok(())
     }
 
+    /// Restarts a healthy shard with clocks that are ahead, corrects them, and checks that the
+    /// cluster's time follows without a reset.
+    ///
+    /// # Errors
+    ///
+    /// A property was violated.
+    pub fn check_boot_ahead(&mut self, servers: &[Server]) -> Result<(), Violation> {
+        let error_ms = *self.rng.pick(&[60_000, FAR_AHEAD_MS, 1_000 * FAR_AHEAD_MS]);
+        let [outage_us, wrong_us] = [(); 2].map(|()| self.rng.below(3 * SECOND));
+        servers.iter().for_each(|server| self.crash(*server));
+        self.run_for(outage_us)?;
+        for server in servers {
+            self.set_clock_error(*server, error_ms);
+            self.start(*server);
+        }
+        let is_right = |world: &mut World| world.clock_error_ms(servers[0]) <= REPAIRED_MS;
+        let has_jumped =
+            |world: &mut World| world.unix_ms(servers[0]) > Some(world.real_unix_ms() + REPAIRED_MS);
+        ensure!(
+            wait_until(self, REPAIRS_WITHIN_US, has_jumped)?,
+            "the clock follows a majority",
+            "it doesn't"
+        );
+        self.run_for(wrong_us)?;
+        servers.iter().for_each(|server| self.set_clock_error(*server, 0));
+        let is_repaired = wait_until(self, REPAIRS_WITHIN_US, is_right)?;
+        let error_ms = self.clock_error_ms(servers[0]);
+        ensure!(is_repaired, "a clock that was ahead at boot repairs itself", "it's off by {error_ms} ms");
+        self.counts.add("clock repairs after a boot", 1);
+        Ok(())
+    }
+
     /// Difference between the real time and the Unix time of a server's last applied entry.
     fn clock_error_ms(&self, server: Server) -> u64 {
-        let Some(process) = &self.nodes[server].process else { return u64::MAX };
-        let unix_ms = process.machine.members().clock.unix_ms(process.machine.applied().clock);
-        unix_ms.abs_diff(EPOCH_MS + self.now / MS)
+        self.unix_ms(server).map_or(u64::MAX, |unix_ms| unix_ms.abs_diff(self.real_unix_ms()))
+    }
+
+    /// The Unix time of a server's last applied entry, unless the server is down.
+    fn unix_ms(&self, server: Server) -> Option<u64> {
+        let machine = &self.nodes[server].process.as_ref()?.machine;
+        Some(machine.members().clock.unix_ms(machine.applied().clock))
     }
 
     /// Upper bound on the cluster's Unix time: the fastest server's time.
@@ -96,7 +142,7 @@ impl World {
         if self.setup.drift_percent > 0 || self.wrong_clocks.len() > wrong_max {
             self.groups.iter_mut().for_each(|group| group.checks.clock_rate.disable());
         }
-        let real_ms = EPOCH_MS + self.now / MS;
+        let real_ms = self.real_unix_ms();
         for output in outputs {
             if let Output::Persist(persist) = output {
                 let own = persist.entries.iter().filter(|entry| entry.term == status.term);

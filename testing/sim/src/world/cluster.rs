@@ -12,6 +12,7 @@ use crate::{
     cluster::{ClientId, Cluster, MemoryLoad, Server, wait_until},
     command::request,
     counts::Counts,
+    deadline::{Backlog, wait_while_progressing},
     history::{Op, Outcome},
     linearizability::{Action, Operation},
     time::{MS, SECOND},
@@ -72,6 +73,20 @@ impl Cluster for World {
 
     fn in_flight(&self) -> usize {
         self.history.in_flight()
+    }
+
+    fn backlog(&self) -> Backlog {
+        let mut backlog =
+            Backlog { requests: self.in_flight() as u64, proxy_bytes: self.proxy_bytes(), entries: 0 };
+        for group in &self.groups {
+            let members: Vec<_> = group.recorded().filter_map(|server| self.status(server)).collect();
+            let last = members.iter().map(|status| status.last.0).max().unwrap_or_default();
+            for status in members {
+                backlog.requests += status.waiting;
+                backlog.entries += last.saturating_sub(status.applied.0);
+            }
+        }
+        backlog
     }
 
     fn operations(&self) -> Vec<Operation> {
@@ -192,6 +207,10 @@ impl Cluster for World {
         let mut counts = self.counts.clone();
         counts.add("requests", self.history.ended() as u64);
         counts.add("terms with a leader", self.groups.iter().map(|group| group.checks.elections()).sum());
+        for copies in self.groups.iter().map(|group| &group.checks.bounded_copies) {
+            counts.add("logged writes", copies.writes());
+            counts.add("logged copies of writes", copies.copies());
+        }
         counts
     }
 }
@@ -207,7 +226,7 @@ impl World {
                     && !world.nodes[*server].running().machine.has_work()
             })
         };
-        let rests = wait_until(self, REST_WITHIN_US, is_at_rest)?;
+        let rests = wait_while_progressing(self, REST_WITHIN_US, is_at_rest)?;
         let left = servers.iter().map(|server| (self.status(*server), self.leftovers(*server)));
         ensure!(rests, "a cluster comes to rest", "{:?}", left.collect::<Vec<_>>());
         let mut hashes = Vec::new();

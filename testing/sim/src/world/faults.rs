@@ -53,7 +53,7 @@ pub enum FaultKind {
     ClockJump,
     /// One server's clock is wrong from now on, often while another server is down
     WrongClock,
-    /// All clocks are an hour ahead for a while, then an operator resets the cluster's time
+    /// All clocks are an hour ahead for a while, often from boot, and an operator may reset the time
     ClocksAhead,
     /// An operator changes limits, and servers restart with different flags, one by one or all at
     /// once
@@ -119,8 +119,8 @@ enum Temporary {
     FailingDisk(Server),
     HangingDisk(Server),
     Gray(GrayFault),
-    /// The server through which the operator resets the time.
-    ClocksAhead(Server),
+    /// The server through which the operator resets the time, if any.
+    ClocksAhead(Option<Server>),
     /// New limits, and the next server that restarts with them.
     NewLimits(Limits, Server),
 }
@@ -303,7 +303,14 @@ impl World {
             }
             FaultKind::ClocksAhead => {
                 self.set_clocks_ahead();
-                self.end_after(lasting, Temporary::ClocksAhead(server));
+                let mut lasting = lasting;
+                if self.faults.rng.chance(0.3) {
+                    self.strike(FaultKind::CrashAll, server, lasting);
+                    // The clocks must still be ahead at the next election.
+                    lasting = 2 * lasting + SECOND;
+                }
+                let contact = self.faults.rng.chance(0.5).then_some(server);
+                self.end_after(lasting, Temporary::ClocksAhead(contact));
             }
             FaultKind::NewLimits => {
                 if self.is_running(server) {

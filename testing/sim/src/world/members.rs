@@ -22,6 +22,7 @@ use super::{
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server},
+    deadline::Deadline,
     time::{MS, SECOND},
     trace::trace,
 };
@@ -326,7 +327,7 @@ impl World {
 
     /// Waits until the membership agrees with the member records, and each member is running.
     pub(super) fn await_members(&mut self) -> Result<Vec<Server>, Violation> {
-        let end = self.now + SETTLES_WITHIN_US;
+        let mut deadline = Deadline::new(self, SETTLES_WITHIN_US);
         let mut settled_since = self.now;
         while self.now < settled_since + LATEST_US {
             let Some(reason) = (0..self.groups.len()).find_map(|group| self.unsettled_member(group)) else {
@@ -334,7 +335,7 @@ impl World {
                 continue;
             };
             settled_since = self.now;
-            ensure!(self.now < end, "the membership settles", "{reason}");
+            ensure!(!deadline.has_passed(self), "the membership settles", "{reason}");
             (0..self.groups.len()).for_each(|group| self.remove_lost_member(group));
             self.run_for(300 * MS)?;
         }

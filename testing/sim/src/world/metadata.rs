@@ -8,8 +8,9 @@ use super::{Event, World, label};
 use crate::{
     check::{Violation, ensure},
     client::Attempt,
-    cluster::{ClientId, Server, wait_until},
+    cluster::{ClientId, Server},
     command::{parse, words},
+    deadline::wait_while_progressing,
     time::SECOND,
 };
 
@@ -92,7 +93,7 @@ impl World {
             };
             servers.iter().copied().find(|server| state(*server) != state(servers[0])).map(label)
         };
-        let agree = wait_until(self, AGREE_WITHIN_US, |world| differing(world).is_none())?;
+        let agree = wait_while_progressing(self, AGREE_WITHIN_US, |world| differing(world).is_none())?;
         ensure!(agree, "all shards get the same metadata", "{:?} differs", differing(self));
         Ok(())
     }

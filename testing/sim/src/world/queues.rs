@@ -13,6 +13,7 @@ use crate::{
     check::{Queue, Violation, ensure},
     cluster::{ClientId, Cluster, outcome},
     command::{CREATE_GROUP, words},
+    deadline::Deadline,
     history::{Op, Outcome},
     time::{MS, SECOND},
 };
@@ -170,14 +171,15 @@ impl World {
     pub(super) fn read_all(&mut self, key: &str, reads: &[String]) -> Result<Vec<Vec<Bytes>>, Violation> {
         let parts = reads.iter().map(|read| format!(" {} {read}", read.split(' ').count()));
         let batch = format!("BATCH {}{}", reads.len(), parts.collect::<String>());
-        let (server, start) = (self.server_for(key), self.now);
+        let server = self.server_for(key);
+        let mut deadline = Deadline::new(self, READ_WITHIN_US);
         loop {
             outcome(self, server, "XGROUP CREATE jobs-stream workers 0 MKSTREAM")?;
             let found = outcome(self, server, &batch)?;
             if let Outcome::Reply(Reply::Array(replies)) = found {
                 return Ok(replies.iter().map(texts).collect());
             }
-            let in_time = self.now < start + READ_WITHIN_US;
+            let in_time = !deadline.has_passed(self);
             ensure!(in_time, "jobs can be read after the faults", "server {server}: {found:?}");
             self.run_for(100 * MS)?;
         }

@@ -11,7 +11,8 @@ use pontoon_resp::{
 use super::{Event, World, groups::Group, label};
 use crate::{
     check::{Violation, check_cluster_ids, ensure},
-    cluster::{Cluster, Server, wait_until},
+    cluster::{Cluster, Server},
+    deadline::wait_while_progressing,
     time::SECOND,
     trace::trace,
 };
@@ -153,7 +154,7 @@ impl World {
         self.check_metadata(members)?;
         let outdated =
             |world: &World| members.iter().copied().find(|server| !world.knows_all_shards(*server));
-        wait_until(self, MAPS_AGREE_WITHIN_US, |world| outdated(world).is_none())?;
+        wait_while_progressing(self, MAPS_AGREE_WITHIN_US, |world| outdated(world).is_none())?;
         outdated(self).map_or(Ok(()), |server| {
             let details =
                 format!("n{} has {:?}", label(server), shards_in(&self.nodes[server].running().topology()));

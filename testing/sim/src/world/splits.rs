@@ -10,7 +10,8 @@ use pontoon_swarm::Rng;
 use super::{Event, FaultKind, World, groups::GroupNumber, members::Joiner};
 use crate::{
     check::{Violation, ensure},
-    cluster::{Cluster, Server, wait_until},
+    cluster::{Cluster, Server},
+    deadline::wait_while_progressing,
     time::{MS, SECOND},
     trace::trace,
 };
@@ -164,7 +165,7 @@ impl World {
         self.operator().plan.cancels = 0.0;
         while self.shards() < count {
             let before = self.shards();
-            let has_grown = wait_until(self, SPLIT_WITHIN_US, |world| world.shards() > before)?;
+            let has_grown = wait_while_progressing(self, SPLIT_WITHIN_US, |world| world.shards() > before)?;
             let splits: Vec<_> = self.groups.iter().map(|group| &group.members.split).collect();
             ensure!(has_grown, "a split succeeds without faults", "the splits are {splits:?}");
         }

@@ -7,6 +7,7 @@ use super::World;
 use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server},
+    deadline::Deadline,
     time::SECOND,
 };
 
@@ -36,9 +37,9 @@ impl World {
                 self.boot(server);
             }
         }
-        let deadline = self.now + UPGRADE_WITHIN_US;
+        let mut deadline = Deadline::new(self, UPGRADE_WITHIN_US);
         while let Some(&server) = servers.iter().find(|server| !self.has_newest_level(**server)) {
-            ensure!(self.now < deadline, "an upgrade ends", "server {server} is at an old level");
+            ensure!(!deadline.has_passed(self), "an upgrade ends", "server {server} is at an old level");
             self.upgrade_if_ready(server);
             self.run_for(SECOND)?;
         }

@@ -6,6 +6,7 @@ use super::{Application, Expected, World};
 use crate::{
     check::{FreshCache, Violation, ensure},
     cluster::{Cluster, Server, outcome},
+    deadline::Deadline,
     history::Outcome,
     time::SECOND,
 };
@@ -14,7 +15,8 @@ impl World {
     /// Checks that a shard counts exactly the subscribers that its members have, once the
     /// leases of other processes have ended.
     fn check_subscriber_count(&mut self, members: &[Server]) -> Result<(), Violation> {
-        let ((database, key), end) = (self.key_of(members[0], "counted"), self.now + 60 * SECOND);
+        let (database, key) = self.key_of(members[0], "counted");
+        let mut deadline = Deadline::new(self, 60 * SECOND);
         loop {
             self.run_for(2 * SECOND)?;
             // A write is used so that a log entry's clock determines whether the leases have
@@ -27,7 +29,11 @@ impl World {
             if found == expected {
                 return Ok(());
             }
-            ensure!(self.now < end, "subscribers are counted", "{found:?} instead of {expected:?}");
+            ensure!(
+                !deadline.has_passed(self),
+                "subscribers are counted",
+                "{found:?} instead of {expected:?}"
+            );
         }
     }
 

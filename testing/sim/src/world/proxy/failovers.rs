@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pontoon_kv::NodeId;
+use pontoon_kv::{Limits, NodeId};
 use pontoon_resp::{Reply, ReplyParser};
 
 use super::{AddressFault, World};
@@ -11,6 +11,7 @@ use crate::{
     check::{Violation, ensure},
     cluster::{Cluster, Server, outcome},
     command::words,
+    deadline::Deadline,
     history::Outcome,
     time::{MS, SECOND},
 };
@@ -27,6 +28,11 @@ impl World {
     pub fn route_of_proxy(&mut self) -> Option<Server> {
         let member = self.proxy().router.server()?.member;
         Some(self.groups[0].servers[&NodeId(member)])
+    }
+
+    /// The size of the requests and replies in the proxy, if there is one.
+    pub(in crate::world) fn proxy_bytes(&self) -> u64 {
+        self.proxy.iter().flat_map(|proxy| proxy.relays.values()).map(|(relay, _)| relay.bytes() as u64).sum()
     }
 
     /// The number of the proxy's failovers with this `reason` in its metrics.
@@ -75,8 +81,13 @@ impl World {
 
     /// Makes the proxy's current server unavailable in a random way, while the cluster is healthy.
     pub(in crate::world) fn check_failovers(&mut self) -> Result<(), Violation> {
-        // The last faults end, and the proxy learns of the latest members.
-        self.run_for(10 * SECOND)?;
+        // The last faults end, and the proxy learns of the latest members. The time limit of a
+        // failover assumes that no backlog is left.
+        let mut deadline = Deadline::new(self, 10 * SECOND);
+        while !deadline.has_passed(self) {
+            self.run_for(100 * MS)?;
+        }
+        self.await_inherited_sessions()?;
         self.write_through_proxy()?;
         let subscribers = self.applications.subscribers();
         if self.known_to_clients.len() > 1 {
@@ -93,11 +104,26 @@ impl World {
         self.check_recovery()
     }
 
+    /// Lets the sessions expire that may fill a shard which was split off below feature level 5.
+    fn await_inherited_sessions(&mut self) -> Result<(), Violation> {
+        let limits = self.setup.config.limits;
+        let has_few_sessions = limits.sessions_max < Limits::default().sessions_max;
+        if self.setup.upgrades && self.shards() > 1 && has_few_sessions {
+            // The shard's clock may run at half speed, and new limits may double the lifetime.
+            self.run_for(4 * limits.session_ttl_ms * MS)?;
+        }
+        Ok(())
+    }
+
     /// Checks that the proxy stops reporting trouble, once the faults and the clients have ended.
     fn check_recovery(&mut self) -> Result<(), Violation> {
-        let end = self.now + SERVES_WITHIN_US;
+        let mut deadline = Deadline::new(self, SERVES_WITHIN_US);
         while let Some(trouble) = self.reported_trouble() {
-            ensure!(self.now < end, "a proxy reports its recovery", "{trouble}");
+            ensure!(!deadline.has_passed(self), "a proxy reports its recovery", "{trouble}");
+            self.run_for(100 * MS)?;
+        }
+        while let left @ 1.. = self.abandoned_connections() {
+            ensure!(!deadline.has_passed(self), "abandoned pipelines end", "{left} don't");
             self.run_for(100 * MS)?;
         }
         Ok(())

@@ -97,6 +97,13 @@ impl World {
         Ok(executions_max)
     }
 
+    /// Number of connections that a retrying client has closed, but whose relays haven't ended.
+    pub(super) fn abandoned_connections(&mut self) -> usize {
+        let Proxy { relays, retrying_clients, retrying_connections, .. } = self.proxy();
+        let is_open = |id: usize| retrying_clients.iter().any(|client| client.connection == Some(id));
+        relays.range(FIRST..=FIRST + *retrying_connections).filter(|(id, _)| !is_open(**id)).count()
+    }
+
     pub(super) fn step_retrying_client(&mut self, id: usize) {
         let RetryingClient { library, connection, done, phase, steps_at, .. } =
             self.proxy().retrying_clients[id];
