@@ -8,7 +8,7 @@ use pontoon_kv::{Entry, Index, Proposal, Proposals, Seq, SessionId};
 use super::{Violation, ensure};
 
 /// Maximum average number of times that the log contains a write.
-const COPIES_PER_WRITE_MAX: u64 = 8;
+const COPIES_PER_WRITE_MAX: u64 = 4;
 
 /// Room for faults in a run with few writes, each of which any fault may repeat.
 const SPARE_COPIES: u64 = 1_000;
