@@ -69,6 +69,8 @@ pub(super) struct Proxy {
     router: Router,
     /// The memory that survives a restart or a crash.
     journal: Arc<[AtomicU64]>,
+    /// Number of this router's requeues that have found another type, so that they had to fail.
+    wrong_type_requeues: u64,
     /// The time of the router's next scheduled tick.
     ticks_at: u64,
     pipelines: Pipelines,
@@ -163,6 +165,7 @@ impl World {
             is_calm: false,
             router,
             journal,
+            wrong_type_requeues: 0,
             ticks_at: 0,
             relays: BTreeMap::new(),
             sockets: BTreeMap::new(),
@@ -316,6 +319,7 @@ impl World {
             (Owner::Router(own), Some(bytes)) => {
                 let mut bytes = BytesMut::from(bytes);
                 while let Some(reply) = ReplyParser::default().parse(&mut bytes).expect("replies are RESP") {
+                    self.observe_router_reply(&reply);
                     self.step_router(Input::Reply(own, reply));
                 }
             }

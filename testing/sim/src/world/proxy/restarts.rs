@@ -9,6 +9,7 @@ use std::{mem, time::Duration};
 use bytes::BytesMut;
 use pontoon_clerk::machine::Input;
 use pontoon_proxy::{Drain, Pipelines, Relay};
+use pontoon_resp::Reply;
 
 use super::{AddressFault, Event, Owner, ProxyEvent, World};
 use crate::{
@@ -132,9 +133,25 @@ impl World {
         self.setup.config.limits.session_ttl_ms < LONG_SESSION_TTL_MS || self.setup.intruder
     }
 
+    /// Takes note of a requeue for the key whose type the applications change. It has no jobs.
+    pub(super) fn observe_router_reply(&mut self, reply: &Reply) {
+        if let Reply::Array(parts) = reply
+            && let [Reply::Error(error)] = &parts[..]
+            && error.starts_with("WRONGTYPE")
+        {
+            self.proxy().wrong_type_requeues += 1;
+        }
+    }
+
+    /// Number of this router's requeues that may have lost a job.
+    fn failed_requeues(&mut self) -> u64 {
+        let proxy = self.proxy();
+        proxy.router.counts().failed_requeues.saturating_sub(proxy.wrong_type_requeues)
+    }
+
     /// Checks that no requeue has failed without a reason.
     pub(super) fn check_requeues(&mut self) -> Result<(), Violation> {
-        let failed = self.proxy().router.counts().failed_requeues;
+        let failed = self.failed_requeues();
         ensure!(failed == 0 || self.may_lose_sessions(), "a requeue succeeds", "{failed} have failed");
         Ok(())
     }
@@ -145,9 +162,10 @@ impl World {
         let counts = self.proxy().router.counts().clone();
         self.counts.add("requeued jobs", counts.requeued_elements);
         self.counts.add("failed requeues", counts.failed_requeues);
-        for _ in 0..counts.failed_requeues {
+        for _ in 0..self.failed_requeues() {
             self.applications.on_lost_pop();
         }
+        self.proxy().wrong_type_requeues = 0;
     }
 
     fn poll_restart(&mut self) {
