@@ -134,7 +134,7 @@ fn a_backup_under_load_is_consistent_with_its_log_entry() {
     }
     let said = succeed(&["restore", file, "--data", data]);
     assert!(
-        said.contains("leave the old one as it is") && said.contains("To prevent that, delete"),
+        said.contains("leave the old one as it is") && said.contains("also delete its data directory"),
         "{said}"
     );
     assert!(fail(&["restore", file, "--data", data]).contains("choose an empty or new directory"));
@@ -153,7 +153,7 @@ fn a_restored_cluster_is_distinguishable_from_the_old_one() {
     let (file, data) = (cluster.path("a.backup"), cluster.path("restored"));
     succeed(&["backup", file.to_str().unwrap(), "--servers", old]);
     let said = succeed(&["restore", file.to_str().unwrap(), "--data", data.to_str().unwrap()]);
-    assert!(said.contains("an old server could still serve clients"), "{said}");
+    assert!(said.contains("An old server stops serving only if"), "{said}");
     let restored = SingleServer::start(&data, &[]);
     assert_eq!(restored.call(&["SET", "new", "1"]), Reply::Ok);
     let both = format!("{old},127.0.0.1:{}", restored.port);

@@ -304,7 +304,7 @@ pub(crate) fn outcome(answer: &Answer, wording: impl Wording) -> (Outcome, Optio
 mod tests {
     use super::*;
 
-    const REASONS: [NotExecuted; 10] = [
+    const REASONS: [NotExecuted; 11] = [
         NotExecuted::Rejoining,
         NotExecuted::NoOwner,
         NotExecuted::NoMajority,
