@@ -89,6 +89,7 @@ impl CoreBuilder {
             outcome_bytes: 0,
             read_replies: Vec::new(),
             received: Vec::new(),
+            outgoing: Vec::new(),
             outage: None,
             peers,
         };

@@ -52,6 +52,9 @@ pub(crate) struct Core {
     pub(crate) wake_at: Instant,
     pub(crate) events: Receiver<Event>,
     pub(crate) handle: CoreHandle,
+    /// The messages of [`Event::Send`], which follow the replica's. One may say that a write is no
+    /// longer queued, and the leader must have the write before the reads that this releases.
+    pub(crate) outgoing: Vec<Message>,
     pub(crate) disk_threads: DiskThreads,
     pub(crate) read_scheduler: ReadScheduler,
     /// Size of the outcomes that the current iteration has taken from the apply thread.
@@ -108,6 +111,10 @@ impl CoreLoop for Core {
         self.publish_service();
         for output in self.replica.outputs() {
             self.perform(output);
+        }
+        if !self.outgoing.is_empty() {
+            let messages = std::mem::take(&mut self.outgoing);
+            self.send(messages);
         }
         self.discard_unwanted_snapshots();
         self.wake_at = self.next_tick + self.tick * self.replica.deferrable_ticks();
@@ -169,7 +176,7 @@ impl Core {
                 let _ = answer.send(self.replica.answer_to(&gossip));
                 self.replica.step(Input::Gossip(gossip));
             }
-            Event::Send(messages) => self.send(messages),
+            Event::Send(messages) => self.outgoing.extend(messages),
             Event::Applied {
                 index,
                 outcomes,
