@@ -115,9 +115,15 @@ impl<'a> Run<'a> {
         Command::set(self.key.clone(), (copy * COUNTER_STEP).to_string())
     }
 
+    /// Leaves out new members that are waiting for their snapshot, which the tools would refuse.
+    fn servers_with_data(&self) -> Vec<Server> {
+        let mut servers = self.world.servers_of(self.current());
+        servers.retain(|server| self.world.has_data(*server));
+        servers
+    }
+
     fn back_up(&mut self) {
-        let server = self.world.servers_of(self.current())[0];
-        self.sources.push(self.world.state(server).clone());
+        self.sources.push(self.world.state(self.servers_with_data()[0]).clone());
     }
 
     /// Starts a copy on another machine, and introduces it to nobody.
@@ -136,7 +142,8 @@ impl<'a> Run<'a> {
     fn recover(&mut self) -> Result<(), Violation> {
         let servers = self.world.servers_of(self.current());
         servers.iter().for_each(|server| self.world.crash(*server));
-        let survivor = *self.rng.pick(&servers);
+        let candidates = self.servers_with_data();
+        let survivor = *self.rng.pick(&candidates);
         self.sources.push(self.world.data_of_survivor(survivor));
         self.serve_up_to(2 * SECOND)?;
         let source =

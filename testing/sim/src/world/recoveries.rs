@@ -44,6 +44,12 @@ impl World {
         self.nodes[server].is_superseded
     }
 
+    /// Whether a server's disk has a state of its shard.
+    pub(crate) fn has_data(&self, server: Server) -> bool {
+        let machine = Machine::open(self.data_of_survivor(server), Applied::default());
+        machine.expect("the disk is intact").members().cluster.id.is_some()
+    }
+
     /// Returns a stopped server's state with its whole log applied, as `pontoon recover` does.
     pub(crate) fn data_of_survivor(&self, server: Server) -> MemStore {
         let disk = &self.nodes[server].disk;
@@ -73,7 +79,9 @@ impl World {
         execute(&mut machine, marker);
         let now_ms = EPOCH_MS + self.now / MS;
         let age_ms = now_ms.saturating_sub(machine.applied().clock.0);
-        let time = RecoveryTime { age_ms, generation: Generation(now_ms), reached: Index(0) };
+        // After `--supersede`, the next recovery may well start at a lower index.
+        let reached = Index(*self.rng.pick(&[0, 1 << 36]));
+        let time = RecoveryTime { age_ms, generation: Generation(now_ms), reached };
         let Group { slots, members, .. } = &self.groups[old];
         let slots = *slots;
         let cluster = members.cluster.id.expect("the cluster has split");
