@@ -104,7 +104,7 @@ def test_retries_while_a_shard_is_down(cluster, connect):
     assert observer.call("GET", "{b}") == b"1", codes
     # Before version 9.18, go-redis wouldn't have resent the pipeline after NOREPLICAS.
     assert codes == ["NOTREADY", ""]
-    assert client.run("INCR {b}", "INCR {a}") == ["", "NOREPLICAS"]
+    assert client.run("INCR {b}", "INCR {a}") == ["", "NOTREADY"]
     assert observer.call("GET", "{b}") == b"2"
 
 
@@ -113,4 +113,4 @@ def is_refused_at_once(port):
     try:
         Connection(port, timeout=1).call("GET", "{a}")
     except ConnectionError as error:
-        return str(error).startswith("-NOREPLICAS")
+        return str(error).startswith("-NOTREADY")

@@ -243,7 +243,7 @@ fn a_shard_that_is_down_blocks_only_its_own_requests() {
     script.set(&["x"], Server::Waits(Role::Leaderless));
     script.pass(100);
     script.close(1);
-    assert_eq!(script.pass(2_100), ["1 < -UNKNOWN", "1 < -NOREPLICAS", "1 is closed"]);
+    assert_eq!(script.pass(2_100), ["1 < -UNKNOWN", "1 < -NOTREADY", "1 is closed"]);
     assert_eq!(arrive(&mut script, 2, "DEL b"), ["a < WRITE 2 1 1 DEL b"]);
     assert_eq!(arrive(&mut script, 3, "GET a"), NOTHING);
 }

@@ -31,10 +31,10 @@ fn requests_to_a_dead_shard_share_one_timeout() {
 
 /// go-redis resends a whole pipeline if its first reply is `NOREPLICAS`.
 #[test]
-fn only_the_last_request_of_a_pipeline_prompts_a_resend() {
+fn no_refusal_prompts_a_resend_while_other_shards_serve() {
     let mut script = with_dead_shard();
-    assert_eq!(script.send(1, "INCR foo"), ["1 < -NOREPLICAS"]);
-    assert_eq!(script.send(2, "INCR foo;INCR foo"), ["2 < -NOTREADY", "2 < -NOREPLICAS"]);
+    assert_eq!(script.send(1, "INCR foo"), ["1 < -NOTREADY"], "another request may be on its way");
+    assert_eq!(script.send(2, "INCR foo;INCR foo"), ["2 < -NOTREADY"; 2]);
     assert_eq!(script.send(3, "INCR foo;INCR bar")[0], "3 < -NOTREADY");
     assert_eq!(script.send(4, "INCR foo;*2"), ["4 < -NOTREADY"], "the next request is still arriving");
 }
@@ -74,8 +74,8 @@ fn a_shard_gets_the_script_that_it_has_missed() {
 fn key_counts_never_hide_a_missing_shard() {
     let mut script = with_dead_shard();
     script.send(1, "DBSIZE");
-    assert_eq!(script.reply(1, "*2;:1;:8191"), ["1 < -NOREPLICAS"]);
-    for (request, expected) in [("INFO keyspace", "-NOREPLICAS"), ("INFO", "keyspace_missing_shards:8192")] {
+    assert_eq!(script.reply(1, "*2;:1;:8191"), ["1 < -NOTREADY"]);
+    for (request, expected) in [("INFO keyspace", "-NOTREADY"), ("INFO", "keyspace_missing_shards:8192")] {
         script.send(1, request);
         script.reply(1, "$12;# Keyspace;");
         assert!(script.notify(1, Notice::State(state("a")))[0].contains(expected));

@@ -267,7 +267,7 @@ fn a_partly_applied_change_is_never_reported_as_not_executed() {
     assert_eq!(script.notify(1, Notice::State(state("a"))), ["x < CONFIG RESETSTAT", "x < STATE"]);
     script.pass(2_500);
     assert_eq!(script.send(2, "FLUSHALL"), NOTHING, "no shard begins while one is down");
-    assert_eq!(script.pass(2_500), ["1 < -UNKNOWN", "2 < -NOREPLICAS"]);
+    assert_eq!(script.pass(2_500), ["1 < -UNKNOWN", "2 < -NOTREADY"]);
 }
 
 #[test]
@@ -355,6 +355,6 @@ fn an_unreadable_shard_map_is_reported() {
     script.map_error = Some("NOPERM");
     script.pass(200);
     assert_eq!(script.send(1, "GET foo"), NOTHING);
-    assert_eq!(script.pass(4_600), ["1 < -NOREPLICAS"]);
+    assert_eq!(script.pass(4_600), ["1 < -NOTREADY"]);
     assert!(script.send(1, "PROXY WARNINGS")[0].contains("can't read the shard map: NOPERM"));
 }

@@ -588,9 +588,8 @@ impl Lane {
             self.outbox.abandon_refused_pop(count, client);
         }
         for at in 0..count {
-            let first = self.queue().first().expect("the caller has counted it");
             let others_may_run =
-                Some(at) < last_unknown || outage::may_run_later_requests(first, client, env.router);
+                Some(at) < last_unknown || outage::may_run_later_requests(client, env.router);
             let error = if others_may_run { &refusal.for_request } else { &refusal.for_pipeline };
             self.refuse_first(error.clone(), client, env);
         }

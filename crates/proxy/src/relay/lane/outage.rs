@@ -51,12 +51,11 @@ pub(super) fn may_use_any_shard(first: &PendingRequest, queue: &Queue, pin: Opti
     !must_stay
 }
 
-/// Whether the client has sent more after this request than its lane is sure to refuse. The rest of
-/// a long pipeline may outlast the refusal, and in a sharded cluster, any request may go elsewhere.
-pub(super) fn may_run_later_requests(request: &PendingRequest, client: &Client, router: &Router) -> bool {
-    let has_later = request.position + 1 < client.intake().count();
+/// Whether a later request of the client's pipeline may run. The rest of a long pipeline may outlast
+/// the lane's refusal. In a sharded cluster, even one that is still on its way may go elsewhere.
+pub(super) fn may_run_later_requests(client: &Client, router: &Router) -> bool {
     let has_input = !client.buffers().from_client.is_empty();
-    (has_input || has_later && !router.is_unsharded()) && !planted(Mutant::RefusalInvitesResend)
+    (has_input || !router.is_unsharded()) && !planted(Mutant::RefusalInvitesResend)
 }
 
 /// Answers a request in place of its shard, and returns the reply. `error` is for a request that

@@ -73,7 +73,7 @@ impl TimedClient {
     fn on_reply(&mut self, id: usize, reply: &Reply, now: u64) -> Result<(), Violation> {
         let (sent_at, expected) = self.pending.take().expect("each reply has a request");
         let took_us = now - sent_at;
-        if matches!(reply, Reply::Error(error) if ErrorCode::of(error) == Some(ErrorCode::NoReplicas))
+        if matches!(reply, Reply::Error(error) if matches!(ErrorCode::of(error), Some(ErrorCode::NoReplicas | ErrorCode::NotReady)))
             && self.refusal_us_max.is_some_and(|limit| took_us <= limit)
         {
             (self.counter, self.value) = self.before.clone();
