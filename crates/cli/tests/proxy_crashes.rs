@@ -82,6 +82,26 @@ fn a_running_proxy_recovers_the_journal_of_another_once_that_has_ended() {
 }
 
 #[test]
+fn a_proxy_leaves_the_journal_of_another_cluster_alone() {
+    let (cluster, other) = (Cluster::start(1, &[]), Cluster::start(1, &[]));
+    let (mut root, listen) = (cluster.connect(1), format!("127.0.0.1:{}", free_port()));
+    let start = |servers: &Cluster| {
+        Proxy::start(&cluster, &["--reuse-port", "--listen", &listen, "--servers", &servers.address(1)])
+    };
+    let crashed = start(&cluster);
+    let _stranded = strand_job(&crashed, &mut root);
+    kill(crashed);
+    let mut neighbor = start(&other);
+    assert_eq!(neighbor.connect().ask("SET a b"), Reply::Ok);
+    // The neighbor looks for orphans whenever it checks its own journal.
+    let own = journals(&cluster).into_iter().find(|path| path.extension().unwrap() == "1").unwrap();
+    fs::remove_file(&own).unwrap();
+    wait_until("the neighbor has looked again", || own.exists());
+    assert!(neighbor.stop().success());
+    assert_eq!(start(&cluster).connect().ask("LRANGE jobs 0 -1"), array(&["a", "b"]));
+}
+
+#[test]
 fn a_new_proxy_recovers_all_journals_before_it_serves() {
     let cluster = Cluster::start(1, &[]);
     let (mut root, listen) = (cluster.connect(1), format!("127.0.0.1:{}", free_port()));

@@ -67,6 +67,9 @@ pub trait JournalMemory: Debug + Send {
 
     /// Leaves nothing for the next process, until the next [`repair`](Self::repair).
     fn discard(&mut self) {}
+
+    /// Leaves the current words for another process. Later stores don't affect them.
+    fn leave(&mut self) {}
 }
 
 /// Memory of a fixed size, which successive routers of one process can share.
@@ -101,6 +104,8 @@ pub(crate) struct Journal {
     /// The offsets of the free entries before `end`.
     free: Vec<usize>,
     end: usize,
+    /// A hash of the cluster id, once the journal is bound.
+    cluster: Option<u64>,
     /// Why the journal is missing or incomplete, if the proxy is meant to have one.
     problem: Option<String>,
     /// Whether a session has found no room, which no repair makes up for.
@@ -122,6 +127,7 @@ impl Journal {
             used: BTreeMap::new(),
             free: Vec::new(),
             end: HEADER_WORDS,
+            cluster: None,
             problem: None,
             has_overflowed: false,
             unbound: Vec::new(),
@@ -159,14 +165,20 @@ impl Journal {
     /// Dedicates the journal to a cluster, and returns the predecessor's entries for that cluster.
     /// If there are any, the journal keeps their secret, so it stays valid during the recovery.
     pub(crate) fn bind(&mut self, cluster_id: &str) -> Vec<Entry> {
+        let cluster = *self.cluster.insert(xxh3_64(cluster_id.as_bytes()));
         if self.memory.is_none() {
             return Vec::new();
         }
-        let cluster = xxh3_64(cluster_id.as_bytes());
         let (stored_cluster, stored_secret) = self.stored_identity();
         if !self.is_empty() && stored_cluster == cluster {
             self.secret = stored_secret;
             return self.used.values().filter_map(|at| self.entry_at(*at)).collect();
+        }
+        // Another cluster's proxy may have the same address, for example in another container.
+        if !self.is_empty()
+            && let Some(memory) = &mut self.memory
+        {
+            memory.leave();
         }
         self.used.clear();
         self.free.clear();
@@ -177,34 +189,36 @@ impl Journal {
         for (at, word) in self.header(cluster, self.secret).into_iter().enumerate() {
             self.store(at, word);
         }
+        self.repair();
         Vec::new()
     }
 
-    /// Takes over a further journal. Returns whether it has any sessions.
+    /// Takes over a further journal. Returns whether it may have sessions of this cluster.
     pub(crate) fn inherit(&mut self, memory: Box<dyn JournalMemory>, boot_id: &[u8]) -> bool {
         let mut other = Journal::new(0);
         other.attach(memory, boot_id);
-        let has_sessions = !other.is_empty();
-        if has_sessions {
-            self.unbound.push(other);
-        } else {
+        if other.is_empty() {
             other.discard();
+            return false;
         }
-        has_sessions
+        let is_wanted = self.cluster.is_none_or(|cluster| cluster == other.stored_identity().0);
+        self.unbound.extend(is_wanted.then_some(other));
+        is_wanted
     }
 
-    /// Returns the entries of the journals that were inherited since the last call, if they belong
-    /// to this cluster. Call [`bind`](Self::bind) first.
+    /// Returns the entries of the journals that were inherited since the last call, and leaves those
+    /// of other clusters to their proxies. Call [`bind`](Self::bind) first.
     pub(crate) fn bind_inherited(&mut self, cluster_id: &str) -> Vec<Entry> {
         let mut entries = Vec::new();
         for mut other in self.unbound.drain(..) {
-            let (cluster, secret) = other.stored_identity();
-            // A copy of this journal would be outdated, and would name sessions that are in use.
-            if cluster == xxh3_64(cluster_id.as_bytes()) && secret != self.secret {
-                entries.extend(other.bind(cluster_id));
-                self.inherited.push(other);
-            } else {
-                other.discard();
+            match other.stored_identity() {
+                (cluster, _) if Some(cluster) != self.cluster => {}
+                // A copy of this journal would be outdated, and would name sessions that are in use.
+                (_, secret) if secret == self.secret => other.discard(),
+                _ => {
+                    entries.extend(other.bind(cluster_id));
+                    self.inherited.push(other);
+                }
             }
         }
         entries

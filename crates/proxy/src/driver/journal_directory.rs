@@ -78,6 +78,8 @@ impl JournalDirectory {
                 Ok(None) | Err(_) => {}
             }
         }
+        // Nothing else deletes the journals of clusters that are gone. The next call gets the name.
+        self.orphans()?.into_iter().next().map(LockedFile::delete).transpose()?;
         Err(io::Error::other(format!("{FILES_MAX} proxies are already listening on this address")))
     }
 

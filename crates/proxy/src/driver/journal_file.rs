@@ -129,6 +129,10 @@ impl JournalMemory for JournalFile {
             warn!(error = %self.directory.explain(&error), "cannot delete the journal");
         }
     }
+
+    fn leave(&mut self) {
+        (self.locked, self.saved) = (None, 0);
+    }
 }
 
 fn read(locked: &LockedFile) -> io::Result<Vec<u64>> {
