@@ -193,6 +193,21 @@ fn a_cluster_client_is_still_recognized_after_the_other_servers_have_restarted()
 }
 
 #[test]
+fn a_cluster_client_that_ignores_moving_is_redirected() {
+    let mut cluster = start_in_mode("yes", &[]);
+    let leader = cluster.await_leader();
+    let mut blocked = introduce(&cluster, leader, &["HELLO 3", "CLIENT MAINT_NOTIFICATIONS ON"]);
+    blocked.send(b"BLPOP b 0\r\n").unwrap();
+    wait_until("the client waits", || cluster.has_blocked_client(leader));
+    thread::scope(|scope| {
+        scope.spawn(|| cluster.terminate(leader));
+        let reply = std::iter::from_fn(|| blocked.receive()).find(|reply| matches!(reply, Reply::Error(_)));
+        assert!(matches!(&reply, Some(Reply::Error(error)) if error.starts_with("MOVED 3300 ")), "{reply:?}");
+        drop(blocked);
+    });
+}
+
+#[test]
 fn nobody_is_redirected_if_no_client_has_asked_for_the_slot_map() {
     let mut cluster = Cluster::start(3, &["--cluster-mode", "yes"]);
     let leader = cluster.await_leader();

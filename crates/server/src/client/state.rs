@@ -300,9 +300,9 @@ impl ConnectionState {
         self.may_be_cluster_client() && self.service.cluster_clients.contains(self.origin())
     }
 
-    /// A client that has asked for `MOVING` is taken for a standalone one, and moved that way.
+    /// Asking for `MOVING` proves nothing: redis-py's cluster client does, and then ignores it.
     fn may_be_cluster_client(&self) -> bool {
-        self.proxy.is_none() && !self.is_standalone && self.maintenance.is_none()
+        self.proxy.is_none() && !self.is_standalone
     }
 
     pub(crate) fn origin(&self) -> Origin {
