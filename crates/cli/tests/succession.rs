@@ -89,8 +89,8 @@ fn an_old_majority_stops_for_a_successor_at_a_members_address() {
     let (status, page) = http_get(cluster.admin_port(2), "/readyz");
     assert!(page.contains(SUPERSEDED), "{status}: {page}");
     let backup = cluster.path("old.backup");
-    cluster
-        .wait_until("an old server is backed up", || cluster.run_at(2, &["backup", name(&backup)]).code == 0);
+    cluster.run_at(2, &["backup", name(&backup)]).expect(1, &["superseded", "--accept-loss"]);
+    cluster.run_at(2, &["backup", name(&backup), "--accept-loss"]).expect(0, &[]);
     run(&["verify", name(&backup)]).expect(0, &["1 key"]);
 
     // Nobody is left to tell them.

@@ -509,7 +509,7 @@ pub enum Outage {
     DiskFull,
     /// The member's data differs from that of a working quorum. It still takes admin requests.
     Outvoted,
-    /// A later recovery or restore has replaced the member's shard. It still serves backups.
+    /// A later recovery or restore has replaced the member's shard.
     Superseded,
 }
 

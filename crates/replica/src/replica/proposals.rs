@@ -52,9 +52,7 @@ impl Replica {
             // The member may find a leader before the request's deadline.
             Outage::CutOff => false,
             Outage::Outvoted => uses_data(&request),
-            // A backup begins with a barrier.
-            Outage::Superseded => request.command() != Some(&Command::barrier()),
-            Outage::Removed | Outage::DiskFull => true,
+            Outage::Removed | Outage::DiskFull | Outage::Superseded => true,
         };
         if let Some(outage) = self.outage().filter(prevents) {
             self.answers.push((ticket, Answer::NotExecuted(NotExecuted::OutOfService(outage))));

@@ -112,9 +112,16 @@ const PONTOON: &[ServerCommand] = &[
 ];
 
 /// Schedules a backup, which is streamed after the replies to all earlier requests.
-fn backup(words: &[Bytes], state: &mut ConnectionState, _: &Service) -> Result<Action, Reject> {
+fn backup(words: &[Bytes], state: &mut ConnectionState, service: &Service) -> Result<Action, Reject> {
     state.check_direct("connect to a server")?;
     let freshness = match &words[2..] {
+        [] if service.core.is_superseded() => {
+            return Err(Reject::Other(
+                "ERR not executed: a later recovery or restore has superseded this server, so its data is \
+                 outdated; use the new servers, or add --accept-loss"
+                    .into(),
+            ));
+        }
         [] => Freshness::Current,
         [option] if option.eq_ignore_ascii_case(b"stale") => Freshness::Stale,
         _ => return Err(Reject::Syntax),
