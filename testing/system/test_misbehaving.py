@@ -142,7 +142,7 @@ def observe(port, is_proxy, misbehave, is_short):
 def test_misbehaving(new_cluster, short):
     flags = ["--connections-max", CONNECTIONS_MAX, *(PATIENT if short else [])]
     cluster = new_cluster("--sessions-max", 800, *flags, password=PASSWORD)
-    cluster.environment["PONTOON_SECRET"] = "example-secret-of-the-servers"
+    cluster.environment["PONTOON_SECRET"] = "fedcba9876543210"
     cluster.bootstrap()
     cluster.start_proxy(*flags)
     cluster.call(1, "ACL", "SETUSER", "rogue", "on", ">rogue-password", "~rogue:*", "+@all", "-@admin")

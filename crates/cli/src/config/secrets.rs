@@ -40,9 +40,9 @@ pub fn parse(text: &str) -> Result<Vec<String>, String> {
         let flaw = match () {
             () if at >= COUNT_MAX => "is one more than a rotation needs",
             () if !is_word(line) => "isn't a random word of letters, digits and +/=._-",
-            () if secrets.len() > 1 && !is_generated(line) => {
-                "is one of several, but isn't random hex or base64"
-            }
+            () if is_generated(line) => continue,
+            () if secrets.len() > 1 => "is one of several, but isn't random hex or base64",
+            () if !is_token(line) => "isn't a random word of letters, digits and _-",
             () => continue,
         };
         return Err(format!(
@@ -56,6 +56,13 @@ pub fn parse(text: &str) -> Result<Vec<String>, String> {
 fn is_word(line: &str) -> bool {
     line.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=._-".contains(&byte))
         && BTreeSet::from_iter(line.bytes()).len() >= VARIETY_MIN
+}
+
+/// Whether a word is like a UUID or a password generator's output, whose digits are scattered. A
+/// name has at most one number, such as a year.
+fn is_token(word: &str) -> bool {
+    let numbers = word.split(|letter: char| !letter.is_ascii_digit()).filter(|number| !number.is_empty());
+    numbers.count() >= 2 && word.contains(char::is_alphabetic) && !word.contains(['/', '=', '.'])
 }
 
 /// Whether a word is random hex or base64, rather than a name, a path or a time.
@@ -88,9 +95,10 @@ mod tests {
     #[test]
     fn a_public_line_is_refused_by_its_number() {
         let never = "This file is managed by us|$ANSIBLE_VAULT;1.1;AES256|-----BEGIN PRIVATE KEY-----|[cluster-secret-file]|\
-            {{vault_pontoon_secret}}|${PONTOON_SECRET_1}|<your-secret-here>|====================|xxxxxxxxxxxxxxxxxxxx";
-        let only_alone = "DO_NOT_EDIT_THIS_FILE|production-cluster-2026|ProductionSecret2026|/etc/pontoon/secrets/production/1|\
-            20261224030609123|ManagedByTheDeploymentDoNotEdit|SECRET=qRsvEjRWeJqHvEjxWeJq1";
+            {{vault_pontoon_secret}}|${PONTOON_SECRET_1}|<your-secret-here>|====================|xxxxxxxxxxxxxxxxxxxx|\
+            DO_NOT_EDIT_THIS_FILE|production-cluster-2026|ProductionSecret2026|/etc/pontoon/secrets/production/1|\
+            20261224030609123|ManagedByTheDeploymentDoNotEdit|SECRET=qRsvEjRWeJqHvEjxWeJq1|your-secret-goes-here";
+        let only_alone = "9b1deb4d-3b7d-4bad-9bdd-2b0d7b3dcb6d|ohph4Eech7ahd0Qu|Drmhze6EPcv0fN_81Bj-nA";
         for line in never.split('|').chain(only_alone.split('|')) {
             assert_eq!(parse(line).is_ok(), only_alone.contains(line), "{line}");
             for (number, text) in [(1, format!("{line}\n{NEW}")), (4, format!("# a\r\n{NEW}\r\n\r\n{line}"))]
