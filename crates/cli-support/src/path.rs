@@ -8,14 +8,14 @@ use std::{
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 
-/// The punctuation that the first name of a relative path may have after its first character.
+/// The punctuation that an ordinary name may have after its first character.
 const PUNCTUATION: &str = " ._-+,@#%&'()[]~";
 
 const NOT_LOCAL: &str = "it doesn't look like a local path: remove any quotes, write the full path instead of \
     ~ or a variable, and put ./ before an unusual name";
 
-/// Checks that a path can only be meant as a local one: it's absolute, or starts with `./` or an
-/// ordinary name.
+/// Checks that a path can only be meant as a local one. Its first name, and each that doesn't exist
+/// yet, must be ordinary or follow `./`.
 ///
 /// # Errors
 ///
@@ -31,6 +31,7 @@ pub fn check_local(path: &Path) -> Result<(), &'static str> {
     let first = text.split('/').next().unwrap_or_default();
     let is_local = !text.contains("://")
         && (first.is_empty() || is_ordinary(first))
+        && path.ancestors().take_while(|path| !path.exists()).all(ends_ordinarily)
         && possible_host(&text).is_none_or(|directory| Path::new(directory).is_dir());
     is_local.then_some(()).ok_or(NOT_LOCAL)
 }
@@ -40,6 +41,14 @@ pub fn local() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from).try_map(|path| check_local(&path).map(|()| path))
 }
 
+/// Whether a path's last name is ordinary or follows `./`. After the first name, `:` and `=` no
+/// longer suggest a host or an assignment.
+fn ends_ordinarily(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let text = path.to_string_lossy();
+    is_ordinary(&name.replace([':', '='], "_")) || text.trim_end_matches('/').ends_with(&format!("./{name}"))
+}
+
 fn is_ordinary(name: &str) -> bool {
     let is_allowed = |(at, letter): (usize, char)| match letter {
         '.' | '_' | '-' | char::REPLACEMENT_CHARACTER => true,
@@ -47,7 +56,8 @@ fn is_ordinary(name: &str) -> bool {
         ':' => is_in_time(name, at),
         _ => at > 0 && (PUNCTUATION.contains(letter) || !letter.is_ascii()),
     };
-    name.char_indices().all(is_allowed)
+    // An environment file keeps trailing blanks and comments.
+    name.char_indices().all(is_allowed) && !name.ends_with(' ') && !name.contains(" #")
 }
 
 /// Whether the colon at this index is part of a time such as `03:06`, which backups often have in
@@ -76,7 +86,7 @@ mod tests {
 
     #[test]
     fn ordinary_paths_are_local() {
-        let paths = "-|.|..|../a|/|a|a/|.hidden/a|/mnt/a:b/$c|/mnt//a|./s3:/a|./~|src//a|//tmp/a|my backups/a|données/a|\
+        let paths = "-|.|..|../a|/|a|a/|.hidden/a|/mnt/a:b/./$c|/mnt/day=1|/mnt//a|./s3:/a|./~|src//a|//tmp/a|my backups/a|données/a|\
             备份|v0.3.0/a|backups.d/a|shop.example.com.rdb|a (1).rdb|a.rdb~|db@1|2026-12-24T03:06:09+02:00.backup|a/b:c";
         for path in paths.split('|') {
             assert_eq!(check_local(Path::new(path)), Ok(()), "{path}");
@@ -87,7 +97,8 @@ mod tests {
     fn urls_and_unexpanded_text_are_not_local() {
         let paths = "|\"s3://a/b\"|'/a'|“s3://a”| /a|/a\r|s3:/a|s3:a|s3//a|s3;//a|s3 ://a|/mnt/s3://a|arn:aws:s3:::a|\
             nas:/a|me@nas1:a|minio1:9000/a|10.0.0.5/a|a.s3.amazonaws.com/b|//no-such-host/a|\\\\nas\\a|C:\\a|~|~/a|~me/a|\
-            $DIR/a|${DIR}|a-$DATE|%DIR%/a|{{ dir }}|<dir>|`pwd`/a|PONTOON_ARCHIVE=/a|\u{feff}/a";
+            $DIR/a|${DIR}|a-$DATE|%DIR%/a|{{ dir }}|<dir>|`pwd`/a|PONTOON_ARCHIVE=/a|\
+            /mnt/a # on the NAS|/mnt/a |/mnt/${NAS}/a|/mnt/a\"|\u{feff}/a";
         for path in paths.split('|') {
             assert!(check_local(Path::new(path)).is_err(), "{path}");
         }
