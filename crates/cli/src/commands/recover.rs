@@ -178,7 +178,7 @@ fn check_majority_is_gone(
     }
     Err(Failure::new(format_args!(
         "nothing is lost yet: restart this server, because it forms a quorum with {}. If you can't, stop \
-         the other servers first",
+         the other servers first. If this is a copy of its disk for a drill, cut it off from them instead",
         answering.join(" and ")
     )))
 }
