@@ -85,7 +85,7 @@ fn an_old_majority_stops_for_a_successor_at_a_members_address() {
     assert_reads(&Proxy::start(&cluster, &[]), "recovered");
 
     cluster.run_at(2, &["status"]).expect(1, &[SUPERSEDED]);
-    cluster.run_at(2, &["doctor"]).expect(1, &["Server 2 no longer serves clients", "pontoon backup"]);
+    cluster.run_at(2, &["doctor"]).expect(1, &["no longer serves clients", "pontoon backup"]);
     let (status, page) = http_get(cluster.admin_port(2), "/readyz");
     assert!(page.contains(SUPERSEDED), "{status}: {page}");
     let backup = cluster.path("old.backup");

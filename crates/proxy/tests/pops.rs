@@ -58,8 +58,8 @@ fn a_pop_is_requeued_if_the_write_before_it_is_never_answered() {
         script.pass(100);
         script.close(1);
         if has_later_writer {
-            script.connect(2);
             script.send(2, "INCR m");
+            script.reply(2, "+OK");
         }
         script.pass(30_000);
         assert!(
