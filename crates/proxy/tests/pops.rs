@@ -52,7 +52,7 @@ fn the_writes_before_a_timed_out_pop_are_executed() {
 
 #[test]
 fn a_pop_is_requeued_if_the_write_before_it_is_never_answered() {
-    for (pop, has_later_writer) in [("LPOP foo", true), ("LPOP foo", false), ("BLPOP foo 0", true)] {
+    for (pop, has_later_writer) in [("LPOP foo", true), ("LPOP foo", false), ("SPOP foo", true)] {
         let mut script = with_pop("INCR n");
         script.send(1, pop);
         script.pass(100);
