@@ -137,9 +137,13 @@ impl Run {
         let settings = Limits { level: self.machine.limits().level, ..limits }.settings();
         let outcome = self.apply(&[Proposal::Admin { call: CALL, change: Change::Set { settings } }]);
         assert_eq!(outcome, Some(Outcome::Done));
+        self.open_session();
+    }
+
+    fn open_session(&mut self) {
         let open = Proposal::Open { call: CALL, kind: SessionKind::Server, random: 0 };
         let Some(Outcome::Opened(session)) = self.apply(&[open]) else { panic!("no session") };
-        self.session = session;
+        (self.session, self.writes) = (session, 0);
     }
 
     pub fn is_over(&self) -> bool {
@@ -194,6 +198,9 @@ impl Run {
         let steps = [SplitStep::Begin { at: upper.first, servers: 1 }, SplitStep::Cut(number), end];
         let changes = iter::once(join).chain(steps.map(Change::Split));
         self.apply(&changes.map(|change| Proposal::Admin { call: CALL, change }).collect::<Vec<_>>());
+        if is_child && self.machine.limits().level.rules().prunes_inherited_sessions {
+            self.open_session();
+        }
         self.model.keep_slots(if is_child { upper } else { lower });
         assert_eq!(self.machine.members().slots, self.model.slots);
     }

@@ -125,7 +125,6 @@ impl Run {
         self.log.extend(entries);
         // A full entry skips its remaining requests, which leaves a gap in the session.
         self.begin(self.generator.shape.limits);
-        self.writes = 0;
         expected.compare("long-lived", &Effects { steps: expected.steps, ..effects })
     }
 
