@@ -91,7 +91,7 @@ fn an_old_majority_stops_for_a_successor_at_a_members_address() {
     let backup = cluster.path("old.backup");
     cluster.run_at(2, &["backup", name(&backup)]).expect(1, &["superseded", "--accept-loss"]);
     cluster.run_at(2, &["backup", name(&backup), "--accept-loss"]).expect(0, &[]);
-    run(&["verify", name(&backup)]).expect(0, &["1 key"]);
+    run(&["verify", name(&backup)]).expect(0, &["intact"]);
 
     // Nobody is left to tell them.
     cluster.kill_all();
