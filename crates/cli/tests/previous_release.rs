@@ -49,7 +49,7 @@ const FEATURES: &[(u32, &str)] = &[
     (3, "ACL SETUSER crawler +bf.add"),
     (3, RECORD_EXPIRED),
     (4, "ACL SETUSER crawler -@timeseries"),
-    (5, "EVAL redis.call('ZADD','places',-1,'m')assert(not(redis.call('GEOHASH','places','m')[1])) 0"),
+    (5, "EVAL redis.call([[ZADD]],[[geo]],-1,1)assert(not(redis.call([[GEOHASH]],[[geo]],1)[1])) 0"),
 ];
 
 const RECORD_EXPIRED: &str = "CONFIG SET db9-bytes-max 1mb db9-record-expired yes";
