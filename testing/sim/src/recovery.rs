@@ -189,7 +189,10 @@ impl<'a> Run<'a> {
         }
         new.iter().for_each(|server| self.world.start(*server));
         self.world.connect();
-        self.serve_until("old servers stop", |run| old.iter().all(|old| run.world.is_superseded(*old)))?;
+        // A member that never got its snapshot has nothing to serve.
+        self.serve_until("old servers stop", |run| {
+            old.iter().all(|old| run.world.is_superseded(*old) || !run.world.has_data(*old))
+        })?;
         let stopped = new.into_iter().find(|server| self.world.is_superseded(*server));
         ensure!(stopped.is_none(), "a predecessor never stops its successor", "it has stopped {stopped:?}");
         Ok(())
