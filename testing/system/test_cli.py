@@ -50,6 +50,8 @@ def test_cli_prints_what_redis_cli_prints(cluster):
         for flags in [], ["--no-raw"]:
             lines = f"hello {protocol}{DATA}".encode()
             outputs = [subprocess.run([*client, *flags], input=lines, capture_output=True).stdout for client in clients]
+            # Pontoon leaves out the arguments of an unknown command, because one may be a password.
+            outputs[1] = outputs[1].replace(b", with args beginning with: 'such' 'command' ", b"")
             # The reply to HELLO, which precedes the first OK, contains the client's id.
             ours, theirs = (output[output.index(b"\nOK\n") :].split(b"\n") for output in outputs)
             assert ours == theirs
