@@ -1,6 +1,7 @@
 """A read sees the writes that are queued on another connection, directly and through proxies.
 
-Slow syncs keep the writes queued for much longer than a request takes to arrive, even on a busy machine.
+Slow syncs keep the writes queued for much longer than a request takes to arrive. But the news of a
+queued write must reach the other servers within the gap between two packets, so they need the CPU at once.
 """
 
 import socket
@@ -11,7 +12,7 @@ import pytest
 
 from cluster import SERVERS, Cluster, Connection, encode, eventually
 
-pytestmark = pytest.mark.in_memory
+pytestmark = [pytest.mark.in_memory, pytest.mark.priority]
 
 SYNC_MS = 50
 # The time between two packets that must arrive in order.
