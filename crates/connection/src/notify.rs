@@ -6,8 +6,8 @@
 //! - [`Trackers`] are waiting for cache invalidations.
 //! - [`QueuedWrites`] has the reads that are waiting for other connections' writes.
 //!
-//! The [`Notifier`] updates the first three as log entries are applied, and the [`Reporter`] publishes
-//! this server's subscriber counts to the cluster.
+//! The [`Notifier`] updates the first three as log entries are applied, and the [`Reporter`]
+//! publishes this server's subscriber counts to the cluster.
 
 mod backlog;
 mod blocked_clients;

@@ -3,8 +3,8 @@
 //! Each server regularly exchanges [gossip](crate::gossip) with one server of each other shard.
 //! If gossip differs from the records, the server proposes a new record.
 //!
-//! - A record is only ever replaced with a newer one, by [rank](Shard::rank). The servers from before
-//!   a recovery therefore can't take their shard back.
+//! - A record is only ever replaced with a newer one, by [rank](Shard::rank). The servers from
+//!   before a recovery therefore can't take their shard back.
 //! - A secondhand record is accepted if the shard is unknown or silent, or has a new generation.
 //!   This lets shards find each other even after all their servers have moved.
 
