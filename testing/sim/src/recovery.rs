@@ -152,7 +152,8 @@ impl<'a> Run<'a> {
         let marker = self.marker(self.copies.len() as i64);
         let group = self.world.recover(self.current(), self.sources[source].clone(), marker, replaced);
         let records = self.world.records_of(self.others[0]);
-        let recorded = records.shard(self.world.records_of(group).slots.shard()).map(|record| record.index);
+        let shard = self.world.records_of(self.copies[0]).slots.shard();
+        let recorded = records.shard(shard).map(|record| record.index);
         if recorded > self.world.status(self.world.servers_of(group)[0]).map(|status| status.last) {
             self.world.count("recoveries with a lower index");
         }

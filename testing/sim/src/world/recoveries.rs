@@ -79,8 +79,9 @@ impl World {
         execute(&mut machine, marker);
         let now_ms = EPOCH_MS + self.now / MS;
         let age_ms = now_ms.saturating_sub(machine.applied().clock.0);
-        // After `--supersede`, the next recovery may well start at a lower index.
-        let reached = Index(*self.rng.pick(&[0, 1 << 36]));
+        // After a skip as with `--supersede`, a recovery from older data starts at a lower index.
+        let skips = !self.groups[old].is_recovered && self.rng.chance(0.8);
+        let reached = Index(if skips { 1 << 36 } else { 0 });
         let time = RecoveryTime { age_ms, generation: Generation(now_ms), reached };
         let Group { slots, members, .. } = &self.groups[old];
         let slots = *slots;
