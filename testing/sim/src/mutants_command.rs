@@ -50,6 +50,7 @@ pub(super) fn hunt(names: &[String]) -> bool {
             Test::Proxy => format!("proxy, {seeds_max} seeds"),
             Test::Applications => format!("applications, {seeds_max} seeds"),
             Test::Gray => format!("gray faults, {seeds_max} seeds"),
+            Test::Recovery => format!("recoveries, {seeds_max} seeds"),
             Test::Tenants => format!("tenants, {seeds_max} seeds"),
             Test::Budgets => format!("budgets, {seeds_max} seeds"),
             Test::Row(name) => name.chars().take(40).collect(),
