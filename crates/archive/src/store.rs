@@ -153,6 +153,11 @@ impl Location {
     /// exist.
     pub fn open_for_writing(&self) -> Result<Arc<dyn Store>, Failure> {
         const UNUSED: &str = "probe";
+        if matches!(self, Location::Path(path) if path.as_os_str() == "-") {
+            return Err(
+                self.unwritable("a pipe can't hold several files, and a directory of that name is ./-")
+            );
+        }
         let store = self.open()?;
         // Unlike a listing, this request tells whether access is denied.
         let checked = store.size(UNUSED).and_then(|_| store.list(UNUSED, None, &mut |_, _| {}));

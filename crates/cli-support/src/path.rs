@@ -69,7 +69,7 @@ fn is_in_time(name: &str, at: usize) -> bool {
 }
 
 /// Returns the first directory of a path that could also be a URL with a part missing, such as
-/// `//nas/backups`, `s3//backups` or `s3.amazonaws.com/backups`.
+/// `//nas/backups`, `s3//backups`, `me@nas/backups` or `s3.amazonaws.com/backups`.
 fn possible_host(path: &str) -> Option<&str> {
     if let Some(rest) = path.strip_prefix("//") {
         return Some(&path[..2 + rest.find('/').unwrap_or(rest.len())]);
@@ -77,7 +77,8 @@ fn possible_host(path: &str) -> Option<&str> {
     let (first, rest) = path.split_once('/')?;
     let labels = Vec::from_iter(first.split('.'));
     let is_domain = matches!(labels[..], [start, _, .., end] if !start.is_empty() && end.chars().all(char::is_alphabetic));
-    (rest.starts_with('/') || is_domain || first.parse::<Ipv4Addr>().is_ok()).then_some(first)
+    (rest.starts_with('/') || is_domain || first.contains('@') || first.parse::<Ipv4Addr>().is_ok())
+        .then_some(first)
 }
 
 #[cfg(test)]
@@ -96,7 +97,7 @@ mod tests {
     #[test]
     fn urls_and_unexpanded_text_are_not_local() {
         let paths = "|\"s3://a/b\"|'/a'|“s3://a”| /a|/a\r|s3:/a|s3:a|s3//a|s3;//a|s3 ://a|/mnt/s3://a|arn:aws:s3:::a|\
-            nas:/a|me@nas1:a|minio1:9000/a|10.0.0.5/a|a.s3.amazonaws.com/b|//no-such-host/a|\\\\nas\\a|C:\\a|~|~/a|~me/a|\
+            nas:/a|me@nas1:a|me@nas/a|minio1:9000/a|10.0.0.5/a|a.s3.amazonaws.com/b|//no-such-host/a|\\\\nas\\a|C:\\a|~|~/a|~me/a|\
             $DIR/a|${DIR}|a-$DATE|%DIR%/a|{{ dir }}|<dir>|`pwd`/a|PONTOON_ARCHIVE=/a|\
             /mnt/a # on the NAS|/mnt/a |/mnt/${NAS}/a|/mnt/a\"|\u{feff}/a";
         for path in paths.split('|') {
