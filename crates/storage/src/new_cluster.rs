@@ -107,6 +107,17 @@ pub enum Error {
     /// The supplied pins differ from those in the data.
     #[error("nothing was done, because the pins in this data can no longer change: omit --pins")]
     OtherPins,
+    /// The new generation could rank below that of an earlier recovery.
+    #[error(
+        "nothing was done, because this machine's clock is {behind_s} s behind the data's last write, so an \
+         earlier recovery could outrank this one: correct the clock. If it's right, add --supersede {now_ms}:0"
+    )]
+    ClockBehind {
+        /// The difference, in seconds.
+        behind_s: u64,
+        /// This machine's Unix time, in milliseconds.
+        now_ms: u64,
+    },
     /// The restored state can't have the supplied users, for this reason.
     #[error(
         "nothing was restored, because the users from --users-from don't fit: {0}. Use --keep-users, and \
@@ -117,6 +128,9 @@ pub enum Error {
     #[error("the data cannot be copied: {0}")]
     Store(#[from] StoreError),
 }
+
+/// How far this machine's clock may be behind that of the data's last leader.
+const SKEW_MS_MAX: u64 = 60_000;
 
 /// What the operator knows about a shard, and its data may not.
 #[derive(Debug, Clone, Copy, Default)]
@@ -423,6 +437,9 @@ impl NewCluster {
         let keeps_id = id.is_some() && id == machine.members().cluster.id;
         let id = id.unwrap_or(ClusterId(u64::from_le_bytes(random()?)));
         let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        if generation == Generation(0) && last_unix_ms > now_ms + SKEW_MS_MAX {
+            return Err(Error::ClockBehind { behind_s: (last_unix_ms - now_ms) / 1000, now_ms });
+        }
         let begin = if rejoins { Machine::rejoin_cluster } else { Machine::begin_cluster };
         let generation = Generation(now_ms.max(generation.0 + 1));
         let time = RecoveryTime { age_ms: now_ms.saturating_sub(last_unix_ms), generation, reached };

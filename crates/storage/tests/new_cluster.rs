@@ -4,8 +4,8 @@ use std::{fs, path::Path};
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Applied, Command, ConfState, DirectoryId, Index, Levels, Machine, MemStore, NodeId, SnapshotWriter, Term,
-    state_hash,
+    Applied, CallId, Change, ClockMode, ClockState, Command, ConfState, DirectoryId, Generation, Index,
+    Levels, Machine, MemStore, NodeId, Proposal, Proposals, SnapshotWriter, Term, state_hash,
 };
 use pontoon_storage::{
     DataDirectory, DirectoryError, Log, LogOptions, Owner, StateOptions, StateStore, StoppedServer,
@@ -257,4 +257,23 @@ fn a_backup_of_a_development_build_is_not_corrupt() {
     fs::write(&file, bytes).unwrap();
     let verified = backup::verify(&fs::File::open(&file).unwrap(), GROUP, &|_| ());
     assert!(matches!(verified, Err(backup::Error::Unsupported(_))), "{verified:?}");
+}
+
+#[test]
+fn a_clock_behind_the_last_write_needs_a_generation_from_the_operator() {
+    let directory = Directory::new();
+    let old = directory.join("old");
+    let mut server = start_member(&old);
+    let state = ClockState { offset_ms: -4_000_000_000_000, mode: ClockMode::Synced };
+    let call = CallId { node: NodeId(0), nonce: 0 };
+    server.append(Proposals::encode(&[Proposal::Admin { call, change: Change::SetClock(state) }]));
+    drop(server);
+    let recover = |name, generation| {
+        let current = new_cluster::Current { rank: (Generation(generation), Index(0)), ..Default::default() };
+        let survivor = StoppedServer::open(&old, GROUP).expect("the server has stopped");
+        new_cluster::recover(survivor, current, Target::Empty(&directory.join(name)), GROUP)
+    };
+    let refusal = recover("refused", 0).expect_err("the clock is decades behind").to_string();
+    assert!(refusal.contains("correct the clock") && refusal.contains("--supersede"), "{refusal}");
+    recover("accepted", 1).expect("the operator has checked the clock");
 }

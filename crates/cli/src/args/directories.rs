@@ -195,8 +195,8 @@ pub struct RecoverArgs {
 
 #[derive(Debug, Args)]
 pub struct SupersedeArg {
-    /// Outrank an earlier recovery that has this generation and log index. If you need this,
-    /// `pontoon meet` prints the value
+    /// Outrank an earlier recovery that has this generation and log index. If you need this, an
+    /// error prints the value
     #[arg(long = "supersede", value_name = "GENERATION:INDEX", value_parser = rank)]
     rank: Option<(Generation, Index)>,
 }
@@ -212,7 +212,7 @@ fn rank(text: &str) -> Result<(Generation, Index), &'static str> {
     let below = |text: &str, limit: u64| text.parse().ok().filter(|number| *number < limit);
     let parse =
         |(generation, index)| Some((Generation(below(generation, 1 << 52)?), Index(below(index, 1 << 41)?)));
-    text.split_once(':').and_then(parse).ok_or("use the two numbers that `pontoon meet` has printed")
+    text.split_once(':').and_then(parse).ok_or("use the two numbers that the error has printed")
 }
 
 #[derive(Debug, Args)]
