@@ -124,7 +124,8 @@ impl Server {
         // log.
         let log_end = recovered.log_end();
         // A restored server stops no predecessor until it has passed the check for rivals.
-        let place = Place { lineage: None, ..Place::of(recovered.machine.members()) };
+        let own_place = Place::of(recovered.machine.members());
+        let place = Place { lineage: None, ..own_place };
         let identity = Identity { log_end, place, ..settings.identity(directory.id(), addresses.clone()) };
         let staged = Arc::new(StagedSnapshots::new(GROUP));
         let sink = Arc::new(GroupSink::new(GROUP, core.clone()));
@@ -134,7 +135,7 @@ impl Server {
             Peers::start(peer_listener, identity, initial_members, progress, runtime, sink, staged.clone());
         let peers = Arc::new(peers.map_err(StartError::new)?);
         if recovered.bootstraps_cluster() {
-            runtime.block_on(peers.check_rivals(&settings.contacts())).map_err(StartError::new)?;
+            runtime.block_on(peers.check_rivals(&settings.contacts(), own_place)).map_err(StartError::new)?;
         }
         peers.set_contacts(settings.contacts(), settings.shard);
 

@@ -397,6 +397,7 @@ fn descendant(id: u64, shard: &str, first_id: u64, generation: u64) -> Place {
 #[test]
 fn generations_of_a_shard_answer_inquiries_but_exchange_no_messages() {
     let [old, new] = [5, 6].map(|generation| descendant(7, "0", 7, generation));
+    let new = Place { is_serving: true, is_whole: true, ..new };
     let connect = |purpose| {
         let initiator =
             Handshake::initiator(Identity { place: old, ..identity(1) }, NodeId(2), purpose, [1; 32]);
@@ -418,7 +419,21 @@ fn only_a_later_generation_of_the_same_shard_or_cluster_is_a_successor() {
         (descendant(8, "0", 3, 5), false, "it isn't later"),
         (Place { lineage: None, ..own }, false, "it hasn't started to serve"),
     ] {
-        assert_eq!(other.supersedes(own), is_successor, "{why}");
+        assert_eq!(other.supersedes(own, Generation(100)), Some(is_successor), "{why}");
+    }
+}
+
+#[test]
+fn a_generation_from_the_future_does_not_rank_two_clusters() {
+    let ahead = descendant(7, "0", 3, 200);
+    for (other, order, why) in [
+        (descendant(8, "0", 3, 50), None, "either may be the later one"),
+        (descendant(3, "0", 3, 0), Some(true), "the other one is the original"),
+        (descendant(8, "0", 3, 201), Some(false), "the other one has inherited the error"),
+        (descendant(7, "0", 3, 50), Some(true), "the other shards rank them"),
+    ] {
+        assert_eq!(ahead.supersedes(other, Generation(100)), order, "{why}");
+        assert_eq!(other.supersedes(ahead, Generation(100)), order.map(|is_later| !is_later), "{why}");
     }
 }
 

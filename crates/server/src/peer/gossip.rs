@@ -24,6 +24,7 @@ use super::{
     connection::{Connection, ConnectionError, FrameReader, within},
     owner,
     sink::{Stopped, deliver},
+    successors,
 };
 use crate::core::Event;
 
@@ -92,7 +93,13 @@ pub(super) async fn ask_once(
 ) -> Result<Exchange, ConnectionError> {
     let mut exchange = match connection {
         Some(exchange) => exchange,
-        None => Exchange::new(Connection::open_to(address, context.identity(), Purpose::Gossip).await?),
+        None => {
+            let connection = Connection::open_to(address, context.identity(), Purpose::Gossip).await;
+            if matches!(connection, Err(ConnectionError::Handshake(_))) {
+                successors::ask_other_shard(context, address).await;
+            }
+            Exchange::new(connection?)
+        }
     };
     let gossip = newest.borrow_and_update().clone();
     exchange.send(Body::Gossip(gossip)).await?;

@@ -90,7 +90,8 @@ async fn serve(context: Arc<Context>, stream: TcpStream, address: IpAddr, unauth
             return served.unwrap_or_else(|error| refuse(&error.to_string()));
         }
         // The handshake has already exchanged the addresses.
-        Purpose::Introduction | Purpose::Inquiry => return,
+        Purpose::Introduction => return,
+        Purpose::Inquiry => return drop(context.inquiries.send(connection.peer)),
         // The other side logs its failures.
         Purpose::Gossip => return drop(gossip::answer(&context, connection).await),
         Purpose::Feed => return drop(feeds::serve(&context, connection).await),

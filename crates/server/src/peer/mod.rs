@@ -61,7 +61,7 @@ use pontoon_wire::{
 };
 use tokio::{
     runtime::Handle,
-    sync::watch,
+    sync::{broadcast, watch},
     task::{AbortHandle, JoinHandle},
     time::timeout,
 };
@@ -158,6 +158,7 @@ impl Peers {
             runtime: runtime.clone(),
             stop: watch::channel(false).0,
             refused: bounded(1),
+            inquiries: broadcast::Sender::new(rivals::INQUIRIES_MAX),
             sink,
             snapshots,
             routes: Routes::default(),
@@ -183,9 +184,11 @@ impl Peers {
         context.run_until_stop(contacts::run(context.clone(), contacts, wanted));
     }
 
-    /// Fails if a server at one of these addresses has the data of another cluster.
-    pub(crate) async fn check_rivals(&self, contacts: &[String]) -> Result<(), rivals::Rival> {
-        rivals::check(&self.shared.context, contacts).await
+    /// Fails if a server at one of these addresses has the data of another cluster, or if this
+    /// server would stop a predecessor that is serving.
+    pub(crate) async fn check_rivals(&self, contacts: &[String], own: Place) -> Result<(), rivals::Rival> {
+        let context = &self.shared.context;
+        tokio::try_join!(rivals::check(context, contacts), rivals::listen(context, own)).map(drop)
     }
 
     /// Looks for a later recovery or restore of this shard, for up to a second.
@@ -330,6 +333,8 @@ struct Context {
     stop: watch::Sender<bool>,
     /// Holds the reason after a member has refused this server's data directory.
     refused: (Sender<String>, Receiver<String>),
+    /// The authenticated servers that ask who runs at this address.
+    inquiries: broadcast::Sender<Peer>,
     sink: Arc<dyn PeerSink>,
     snapshots: Arc<dyn SnapshotSink>,
     routes: Routes,
@@ -361,8 +366,12 @@ impl Context {
     /// This server's identity for a handshake, with its current shard and end of the log.
     fn identity(&self) -> Identity {
         let log_end = Index(self.log_end.load(Ordering::Relaxed));
+        let is_serving = self.sink.knows_leader() && !self.sink.is_superseded();
         let members = self.routes.members.borrow();
-        let place = if members.is_empty() { self.identity.place } else { Place::of(&members) };
+        let place = match members.is_empty() {
+            true => self.identity.place,
+            false => Place { is_serving, ..Place::of(&members) },
+        };
         Identity { log_end, place, ..self.identity.clone() }
     }
 

@@ -6,29 +6,48 @@
 //! by then, so of any two servers, at least the later one detects the other.
 //!
 //! An unreachable contact doesn't block startup, because its machine may be gone for good.
+//!
+//! The old servers of a recovery may have come back before its first start, and would stop as soon
+//! as they found it at a member's address. They keep dialing that address, so it listens for them.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
-use pontoon_wire::handshake::{HandshakeError, Identity, Peer, Purpose};
-use tokio::{task::JoinSet, time::sleep};
+use pontoon_kv::Generation;
+use pontoon_wire::handshake::{HandshakeError, Identity, Peer, Place, Purpose};
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use super::{
     Context,
     connection::{Connection, ConnectionError},
+    sender::BACKOFF_MAX,
     successors,
 };
 
 /// Pause between two checks of a running server.
 const WATCH_PAUSE: Duration = Duration::from_secs(10);
 
+/// Number of inquiries that wait for [`listen`].
+pub(super) const INQUIRIES_MAX: usize = 64;
+
 /// The peer address of a server that has this shard's slots in another cluster.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "the server at {0} has the data of another cluster, and both would accept writes: run `pontoon restore`, \
-     `recover` or `init` on only one server, and start the others with empty data directories. If two clusters are \
-     intended, remove that address from --peers or --join"
-)]
-pub(crate) struct Rival(String);
+pub(crate) enum Rival {
+    #[error(
+        "the server at {0} has the data of another cluster, and both would accept writes: run `pontoon \
+         restore`, `recover` or `init` on only one server, and start the others with empty data directories. \
+         If two clusters are intended, remove that address from --peers or --join"
+    )]
+    Contact(String),
+    #[error(
+        "the servers from before this recovery or restore are serving, for example at {0}, and one of them had \
+         this server's address. To replace them, and lose the writes that this copy lacks, stop them first. \
+         To keep them, start this server with an empty data directory. For a drill, use another address"
+    )]
+    Predecessor(String),
+}
 
 /// Asks all contacts at once.
 pub(super) async fn check(context: &Context, contacts: &[String]) -> Result<(), Rival> {
@@ -37,12 +56,32 @@ pub(super) async fn check(context: &Context, contacts: &[String]) -> Result<(), 
         let own = context.identity();
         async move {
             match Connection::open_to(&contact, own.clone(), Purpose::Inquiry).await {
-                Ok(connection) if is_rival(&own, &connection.peer) => Err(Rival(contact)),
+                Ok(connection) if is_rival(&own, &connection.peer) => Err(Rival::Contact(contact)),
                 _ => Ok(()),
             }
         }
     };
     contacts.iter().map(ask).collect::<JoinSet<_>>().join_all().await.into_iter().collect()
+}
+
+/// Fails if this server comes from a recovery or restore, and an older copy with a quorum asks at its
+/// address.
+pub(super) async fn listen(context: &Context, own: Place) -> Result<(), Rival> {
+    if own.lineage.is_none_or(|lineage| lineage.generation == Generation(0)) {
+        return Ok(());
+    }
+    let mut inquiries = context.inquiries.subscribe();
+    let predecessor = async {
+        loop {
+            if let Ok(Peer { place, addresses, .. }) = inquiries.recv().await
+                && place.is_serving
+                && place.is_related(own)
+            {
+                return Err(Rival::Predecessor(addresses.peer));
+            }
+        }
+    };
+    timeout(2 * BACKOFF_MAX, predecessor).await.unwrap_or(Ok(()))
 }
 
 /// Repeats the check while this server is the only member. It only logs a rival that isn't its

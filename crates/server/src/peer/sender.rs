@@ -46,7 +46,7 @@ const BUFFER_KEPT_BYTES_MAX: usize = 2 * WRITE_BYTES_MAX;
 /// Pause before the first attempt to reconnect. The pause doubles with each further attempt.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Maximum pause between two attempts to reconnect.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// A connection that lasted this long resets the pause.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 

@@ -142,12 +142,7 @@ impl Newcomer<'_> {
         // A new server has no node id yet, and gets the cluster's name from the members.
         let node = NodeId(0);
         let cluster = String::new();
-        let place = Place {
-            cluster_id: None,
-            shard: self.settings.shard,
-            joins_as: self.settings.purpose,
-            lineage: None,
-        };
+        let place = Place { shard: self.settings.shard, joins_as: self.settings.purpose, ..Place::default() };
         let new = Identity {
             node,
             cluster,

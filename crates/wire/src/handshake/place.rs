@@ -11,6 +11,10 @@ const HAS_SHARD: u8 = 2;
 const FOR_SPLIT: u8 = 4;
 const STANDBY: u8 = 8;
 
+// The flags after the lineage.
+const IS_SERVING: u8 = 1;
+const IS_WHOLE: u8 = 2;
+
 /// The cluster and the shard that a server claims in a handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Place {
@@ -23,24 +27,45 @@ pub struct Place {
     pub joins_as: MemberPurpose,
     /// The shard's lineage, or `None` if the server doesn't know it or hasn't started to serve.
     pub lineage: Option<Lineage>,
+    /// Whether the server knows a leader, and no successor. Sent only with a lineage.
+    pub is_serving: bool,
+    /// Whether the server knows servers for all slots. A shard that was restored by itself doesn't.
+    /// Sent only with a lineage.
+    pub is_whole: bool,
 }
 
 impl Place {
     /// Derives a server's place from its member records.
     pub fn of(members: &Members) -> Place {
         let shard = (!members.is_empty()).then(|| members.slots.shard());
-        Place { cluster_id: members.cluster.id, shard, lineage: members.lineage(), ..Place::default() }
+        let lineage = members.lineage();
+        let is_whole = lineage.is_some() && members.shards().all(|shard| !shard.servers.is_empty());
+        Place { cluster_id: members.cluster.id, shard, lineage, is_whole, ..Place::default() }
+    }
+
+    /// Whether both servers have copies of the same shard, or of the same whole cluster.
+    pub fn is_related(self, other: Place) -> bool {
+        let Some((ours, theirs)) = self.lineage.zip(other.lineage) else { return false };
+        match self.cluster_id == other.cluster_id {
+            true => self.shard == other.shard,
+            false => ours.first_id == theirs.first_id,
+        }
     }
 
     /// Whether this server comes from a later recovery or restore of the other server's shard, or of
     /// its whole cluster.
-    pub fn supersedes(self, other: Place) -> bool {
-        let Some((new, old)) = self.lineage.zip(other.lineage) else { return false };
-        let is_related = match self.cluster_id == other.cluster_id {
-            true => self.shard == other.shard,
-            false => new.first_id == old.first_id,
+    ///
+    /// Returns `None` if a wrong clock hides the order: both come from one, no other shard can rank
+    /// them, and exactly one has a generation after `latest`, which is in the future.
+    pub fn supersedes(self, other: Place, latest: Generation) -> Option<bool> {
+        let Some((ours, theirs)) = self.lineage.zip(other.lineage).filter(|_| self.is_related(other)) else {
+            return Some(false);
         };
-        is_related && new.generation > old.generation
+        let [ours, theirs] = [ours.generation, theirs.generation];
+        let is_hidden = self.cluster_id != other.cluster_id
+            && ours.min(theirs) > Generation(0)
+            && (ours > latest) != (theirs > latest);
+        (!is_hidden).then_some(ours > theirs)
     }
 
     /// Checks that the two servers may have a connection with this purpose.
@@ -69,7 +94,6 @@ impl Place {
     }
 
     pub(super) fn encode(self, out: &mut BytesMut) {
-        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
         out.put_u8(
             flag(self.cluster_id.is_some(), HAS_CLUSTER_ID)
                 | flag(self.shard.is_some(), HAS_SHARD)
@@ -89,14 +113,19 @@ impl Place {
         if let Some(Lineage { first_id, generation }) = self.lineage {
             out.put_u64_le(first_id.0);
             out.put_u64_le(generation.0);
+            out.put_u8(flag(self.is_serving, IS_SERVING) | flag(self.is_whole, IS_WHOLE));
         }
     }
 
     pub(super) fn decode_lineage(&mut self, from: &mut Bytes) {
-        self.lineage = (from.len() >= 16).then(|| Lineage {
-            first_id: ClusterId(from.get_u64_le()),
-            generation: Generation(from.get_u64_le()),
-        });
+        let Some(flags) = from.get(16).copied().filter(|flags| flags & !(IS_SERVING | IS_WHOLE) == 0) else {
+            return;
+        };
+        let first_id = ClusterId(from.get_u64_le());
+        self.lineage = Some(Lineage { first_id, generation: Generation(from.get_u64_le()) });
+        from.advance(1);
+        self.is_serving = flags & IS_SERVING != 0;
+        self.is_whole = flags & IS_WHOLE != 0;
     }
 
     pub(super) fn decode(from: &mut Bytes) -> Option<Place> {
@@ -116,4 +145,8 @@ impl Place {
         }
         Some(place)
     }
+}
+
+fn flag(is_set: bool, flag: u8) -> u8 {
+    if is_set { flag } else { 0 }
 }

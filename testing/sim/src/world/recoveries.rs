@@ -147,7 +147,9 @@ impl World {
                 && self.network.is_up(server, other)
                 && self.network.is_up(other, server)
                 && own.iter().any(|(_, member)| !member.leaving && member.addresses == *address)
-                && Place::of(&self.nodes[other].running().members).supersedes(Place::of(own))
+                && Place::of(&self.nodes[other].running().members)
+                    .supersedes(Place::of(own), Generation(u64::MAX))
+                    == Some(true)
         };
         if !self.nodes[server].is_superseded && self.servers().any(is_successor) {
             self.counts.add("successors at a member's address", 1);
