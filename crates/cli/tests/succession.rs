@@ -233,3 +233,103 @@ fn a_restore_that_refuses_to_start_stops_nobody() {
     assert!(!cluster.await_end(3).success());
     (1..=2).for_each(|id| set(&cluster, id, "still serving"));
 }
+
+#[test]
+fn a_first_start_stops_no_majority_that_has_come_back() {
+    let mut cluster = start(3, 3);
+    set(&cluster, 1, "original");
+    cluster.assert_states_equal();
+    cluster.kill_all();
+    recover(&cluster.data(1), &[]).expect(0, &[]);
+    (2..=3).for_each(|id| cluster.restart(id));
+    set(&cluster, 2, "written since");
+    cluster.spawn(1, &[]);
+    assert!(!cluster.await_end(1).success());
+    cluster.await_log(1, "stop them first");
+    (2..=3).for_each(|id| set(&cluster, id, "still serving"));
+
+    // A server without a quorum has nothing to lose.
+    cluster.kill(2);
+    cluster.kill(3);
+    cluster.restart(3);
+    cluster.spawn(1, &[]);
+    set(&cluster, 1, "recovered");
+    assert_stops(&cluster, &[3]);
+}
+
+#[test]
+fn a_restore_supersedes_a_recovery_whose_clock_was_ahead() {
+    let mut cluster = start(1, 3);
+    set(&cluster, 1, "original");
+    let backup = cluster.path("old.backup");
+    cluster.run_at(1, &["backup", name(&backup)]).expect(0, &[]);
+    cluster.kill(1);
+    recover(&cluster.data(1), &["--supersede", "4000000000000:0"]).expect(0, &[]);
+    cluster.spawn(1, &[]);
+    (2..=3).for_each(|id| cluster.join(id));
+    cluster.await_voters(1, &[2, 3, 4]);
+    cluster.assert_states_equal();
+    cluster.kill_all();
+
+    cluster.delete_data(1);
+    run(&["restore", name(&backup), "--data", name(&cluster.data(1))]).expect(0, &[]);
+    let peers = [1, 2, 3].map(|id| format!("127.0.0.1:{}", cluster.peer_port(id))).join(",");
+    cluster.spawn(1, &["--peers", &peers]);
+    set(&cluster, 1, "restored");
+    (2..=3).for_each(|id| cluster.restart(id));
+    assert_stops(&cluster, &[2, 3]);
+    // A starting server asks at all of these addresses.
+    cluster.kill(1);
+    cluster.spawn(1, &["--peers", &peers]);
+    set(&cluster, 1, "still serving");
+}
+
+#[test]
+fn a_restore_of_all_shards_stops_an_old_shard_whose_addresses_it_does_not_have() {
+    let mut cluster = start_shards();
+    let backup = cluster.path("all.backup");
+    cluster.run_at(1, &["backup", name(&backup)]).expect(0, &[]);
+    cluster.kill_all();
+    cluster.delete_data(1);
+    let restore = |shard, data: &Path, flags: &[&str]| {
+        run(&[&["restore", name(&backup), "--shard", shard, "--data", name(data)], flags].concat())
+    };
+    let id = word_after(restore("0", &cluster.data(1), &[]).expect(0, &[]), "--new-id");
+    cluster.spawn(1, &[]);
+    cluster.await_leader();
+    // So far, it could be a single shard whose operator forgot `--new-id`.
+    cluster.spawn(2, &[]);
+    set(&cluster, 2, "still serving");
+
+    restore("8192", &cluster.data(3), &["--new-id", &id]).expect(0, &[]);
+    cluster.spawn(3, &[]);
+    introduce(&cluster, 3).expect(0, &[]);
+    cluster.wait_until("it stops", || {
+        from_reply(&cluster.connect(2).ask("PONTOON STATUS")).is_ok_and(|it: ServerStatus| it.is_superseded)
+    });
+    assert_stops(&cluster, &[2]);
+    set(&cluster, 3, "restored");
+}
+
+#[test]
+fn a_restarted_proxy_does_not_go_back_while_it_reaches_only_the_old_servers() {
+    let mut cluster = start_shards();
+    cluster.kill(2);
+    recover_to(&mut cluster, 2, 3, &UPPER);
+    introduce(&cluster, 3).expect(0, &[]);
+    set(&cluster, 3, "recovered");
+    let listen = cluster.address(5);
+    let old_addresses = [1, 2].map(|id| cluster.address(id)).join(",");
+    let flags = ["--servers", &old_addresses, "--request-timeout", "3s", "--listen", &listen];
+    assert_reads(&Proxy::start(&cluster, &flags), "recovered");
+
+    cluster.kill_all();
+    cluster.spawn(2, &[]);
+    let proxy = Proxy::start(&cluster, &flags);
+    // A proxy that has never seen the successor can't know better.
+    assert_reads(&Proxy::start(&cluster, &flags[..4]), "original");
+    let reply = proxy.connect().try_call(&["GET", KEY]);
+    assert!(matches!(reply, Some(Reply::Error(_))), "{reply:?}");
+    [1, 3].into_iter().for_each(|id| cluster.spawn(id, &[]));
+    assert_reads(&proxy, "recovered");
+}

@@ -3,6 +3,7 @@
 mod admin;
 mod client;
 mod credentials;
+mod generations;
 mod handshake;
 mod journal_directory;
 mod journal_file;
@@ -43,7 +44,9 @@ use tokio::{
 use tracing::{info, warn};
 
 pub use self::listener::{Listener, bind_port};
-use self::{journal_directory::JournalDirectory, memory::Memory, transports::Transports};
+use self::{
+    generations::GenerationFile, journal_directory::JournalDirectory, memory::Memory, transports::Transports,
+};
 use crate::{
     Admission, PipelineLimits, RelayId, Router, Woken,
     relay::DRAIN_TIME_MAX,
@@ -234,13 +237,14 @@ impl Proxy {
             if let Some(port) = admin {
                 spawn_local(admin::serve(admin::register(port)?, proxy.clone()));
             }
+            let generations = journals.clone().map(GenerationFile::new);
             let upkeep = journals.map(|directory| spawn_local(proxy.clone().maintain_journals(directory)));
             let stop = async {
                 stop.await;
                 proxy.is_stopping.set(true);
                 sleep(proxy.settings.drain_delay).await;
             };
-            let shutdown = proxy.clone().serve(register()?, stop).await;
+            let shutdown = proxy.clone().serve(register()?, generations, stop).await;
             if let Some(upkeep) = upkeep {
                 upkeep.abort();
             }
@@ -255,12 +259,13 @@ impl Proxy {
     async fn serve(
         self: Rc<Proxy>,
         listener: listener::Acceptor,
+        generations: Option<GenerationFile>,
         stop: impl Future<Output = ()>,
     ) -> Shutdown {
         let mut stop = pin!(stop);
         let mut clients = JoinSet::new();
         let (close, closed) = oneshot::channel::<()>();
-        let mut unstarted = Some(self.clone().run_router(closed));
+        let mut unstarted = Some(self.clone().run_router(generations, closed));
         let mut router = unstarted.take_if(|_| !self.settings.is_lazy).map(spawn_local);
         let mut refusals = JoinSet::new();
         let mut ids = (0..).map(RelayId);
@@ -320,7 +325,7 @@ impl Proxy {
     }
 
     /// Drives the router until `close` ends, and the sessions are closed.
-    async fn run_router(self: Rc<Proxy>, close: impl Future) {
+    async fn run_router(self: Rc<Proxy>, mut generations: Option<GenerationFile>, close: impl Future) {
         let mut transport = Transport::new(self.settings.clerk.clone());
         let mut close = pin!(close);
         let mut is_closing = false;
@@ -347,6 +352,9 @@ impl Proxy {
                 }
                 is_closing |= matches!(input, Input::Close);
                 router.step(self.start.elapsed(), input);
+            }
+            if let Some(generations) = &mut generations {
+                generations.merge(&mut router);
             }
             self.wake(router.take_woken());
             if router.outputs().into_iter().any(|output| transport.perform(output) == Some(Output::Closed)) {

@@ -68,6 +68,12 @@ pub trait JournalMemory: Debug + Send {
     /// Leaves nothing for the next process, until the next [`repair`](Self::repair).
     fn discard(&mut self) {}
 
+    /// Returns whether, since the last call, words were left behind that can be neither changed nor
+    /// discarded, as on a file system that has failed.
+    fn take_outdated(&mut self) -> bool {
+        false
+    }
+
     /// Leaves the current words for another process. Later stores don't affect them.
     fn leave(&mut self) {}
 }
@@ -240,6 +246,11 @@ impl Journal {
         if let Some(memory) = &mut self.memory {
             memory.discard();
         }
+    }
+
+    /// Returns whether a successor may now find marks that no longer hold.
+    pub(crate) fn take_outdated(&mut self) -> bool {
+        self.memory.as_mut().is_some_and(|memory| memory.take_outdated())
     }
 
     /// Records why the journal can't be written.

@@ -159,6 +159,9 @@ impl Router {
         if is_close {
             self.give_up_requeues();
         }
+        if self.journal.take_outdated() {
+            self.shards_mut().for_each(|shard| shard.sessions.retire_all());
+        }
         let own = input.connection().map(|connection| connection.shard());
         let is_due = self.tick_at <= now;
         if is_due {
@@ -309,6 +312,14 @@ impl Router {
         self.lowest.pool.cluster_id()
     }
 
+    /// Leaves the servers of earlier generations. Ignores a shard that isn't known yet.
+    pub(crate) fn raise_generation(&mut self, id: ShardId, generation: u64) {
+        if let Some(shard) = self.shards_mut().find(|shard| shard.id() == id) {
+            shard.pool.raise_generation(generation);
+            shard.leave_predecessors();
+        }
+    }
+
     /// Numbers a shared pipeline's next write in shard 0, and returns its acknowledgement too.
     pub(crate) fn claim_shared_write(&mut self, pipeline: RelayId) -> Option<(Claim, Seq)> {
         self.lowest.sessions.claim(pipeline, self.lowest.window, &mut self.journal)
@@ -324,7 +335,9 @@ impl Router {
     }
 
     fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
+        let has_witness = self.shards().any(|shard| shard.id() != id && shard.is_serving(now));
         let shard = self.others.get_mut(&id).unwrap_or(&mut self.lowest);
+        shard.pool.set_witness(has_witness);
         let Router { name, secret, journal, counts, .. } = self;
         let map = shard.step(now, input, &mut Shared { name, secret, journal, counts });
         self.moved_requeues.append(&mut shard.moved_requeues);

@@ -88,6 +88,8 @@ pub(crate) struct Sessions {
     pub(crate) woken: Vec<RelayId>,
     /// The sessions that have ended without a fence, and that the journal may still have.
     pub(crate) ended: Vec<SessionId>,
+    /// The sessions that are closed instead of being used again.
+    retired: BTreeSet<SessionId>,
     /// Calls other than [`Call::Open`] that are due.
     calls: BTreeSet<Call>,
 }
@@ -127,10 +129,23 @@ impl Sessions {
 
     /// Returns a session whose writes have all ended.
     pub(crate) fn release(&mut self, pooled: PooledSession) {
-        if let Some(need) = self.open.get_mut(&pooled.session) {
+        if self.retired.contains(&pooled.session) {
+            self.close(pooled.session);
+            self.ended.push(pooled.session);
+        } else if let Some(need) = self.open.get_mut(&pooled.session) {
             let need = mem::replace(need, Need::Write);
             self.idle.push(pooled);
             self.end_use(need);
+        }
+    }
+
+    /// Closes each open session once its writes have ended, so that no outdated journal can requeue
+    /// its last pop.
+    pub(crate) fn retire_all(&mut self) {
+        self.retired.extend(self.open.keys());
+        self.unused = 0;
+        for pooled in mem::take(&mut self.idle) {
+            self.release(pooled);
         }
     }
 
@@ -255,6 +270,7 @@ impl Sessions {
     }
 
     fn remove(&mut self, session: SessionId) {
+        self.retired.remove(&session);
         if let Some(need) = self.open.remove(&session) {
             self.end_use(need);
         }

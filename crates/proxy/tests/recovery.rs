@@ -1,14 +1,17 @@
 //! A proxy that starts with the journal of a crashed one.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use pontoon_clerk::{ClerkOptions, Reply, machine::Input};
 use pontoon_connection::protocol::Role;
 use pontoon_kv::Grant;
-use pontoon_proxy::{Router, Settings};
+use pontoon_proxy::{JournalMemory, Router, Settings};
 
 use crate::{
     pops::JOB,
@@ -229,4 +232,44 @@ fn a_copy_of_a_proxys_own_journal_is_not_recovered() {
     script.pass(100);
     assert_eq!(script.requeues, NOTHING);
     script.connect(2);
+}
+
+/// A file system on which, once it has failed, the words can be neither changed nor deleted.
+#[derive(Debug)]
+struct Failing(Memory, Arc<AtomicBool>);
+
+impl JournalMemory for Failing {
+    fn words(&self) -> &[AtomicU64] {
+        &self.0
+    }
+
+    fn grow(&mut self) -> io::Result<()> {
+        self.0.grow()
+    }
+
+    fn take_outdated(&mut self) -> bool {
+        self.1.swap(false, Relaxed)
+    }
+}
+
+#[test]
+fn the_sessions_of_a_journal_that_resists_deletion_are_closed_after_their_pops() {
+    let fails = Arc::new(AtomicBool::new(false));
+    let mut script = Script::with(&["a:1"], Some(Settings::REQUEST_TIMEOUT));
+    script.router.keep_journal(Box::new(Failing(memory(12), fails.clone())), b"boot");
+    script.pass(500);
+    script.connect(1);
+    script.send(1, "BRPOP foo 0");
+    fails.store(true, Relaxed);
+    script.pass(200);
+    assert!(script.closed_sessions.is_empty());
+    script.reply(1, JOB);
+    script.pass(200);
+    assert_eq!(script.closed_sessions, [1]);
+    for _ in 0..3 {
+        script.send(1, "BRPOP foo 0");
+        script.reply(1, JOB);
+        script.pass(200);
+    }
+    assert_eq!(script.closed_sessions, [1], "later sessions aren't in that file");
 }

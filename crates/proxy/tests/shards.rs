@@ -1,6 +1,6 @@
 //! A relay's decisions with two shards, as transcripts. Server a has `bar`, and x has `foo`.
 
-use pontoon_connection::protocol::{Cause, Changes, Notice, ReportedState};
+use pontoon_connection::protocol::{Cause, Changes, Notice, ReportedState, Role};
 
 use crate::script::{NOTHING, Script, Server, slots_of};
 
@@ -357,4 +357,21 @@ fn an_unreadable_shard_map_is_reported() {
     assert_eq!(script.send(1, "GET foo"), NOTHING);
     assert_eq!(script.pass(4_600), ["1 < -NOTREADY"]);
     assert!(script.send(1, "PROXY WARNINGS")[0].contains("can't read the shard map: NOPERM"));
+}
+
+#[test]
+fn a_later_generation_that_a_serving_shard_does_not_know_is_a_drill() {
+    let mut script = Script::with(&["a:1", "y:1"], None);
+    script.has_split = true;
+    script.pass(5000);
+    script.connect(1);
+    script.profile("y").generation = 7;
+    script.set(&["y"], Server::Serves(Role::Leader));
+    script.pass(20_000);
+    assert_eq!(script.send(1, "GET foo"), ["1 -> x"]);
+    script.set(&["x"], Server::Silent);
+    assert!(!script.pass(20_000).contains(&"1 -> y".to_string()), "an outage doesn't make it a successor");
+    // Nothing tells this from a recovery of all shards.
+    script.set(&["a", "b", "c"], Server::Silent);
+    assert!(script.pass(20_000).contains(&"1 -> y".to_string()));
 }

@@ -22,7 +22,7 @@ use pontoon_resp::{
 };
 
 use self::{
-    identity::Identity,
+    identity::{Identity, Witness},
     members::MemberList,
     server::{Listing, Pending, Ready, RequestKind, Server, ServerState},
     visits::Visits,
@@ -86,6 +86,7 @@ pub struct Pool<T> {
     identity: Identity,
     /// The latest generation of the shard that any server has reported.
     generation: u64,
+    witness: Witness,
     members: MemberList,
     visits: Visits,
     /// When to next request the shard map, or `None` if nothing suggests a split.
@@ -108,6 +109,7 @@ impl<T: Copy + PartialEq> Pool<T> {
             servers: given.into_iter().map(|name| Server::new(name, Listing::Given)).collect(),
             identity: options.cluster_id.clone().map_or(Identity::Unknown, Identity::Pinned),
             generation: 0,
+            witness: Witness::default(),
             members: MemberList::default(),
             visits: Visits::default(),
             ask_for_shards_at: None,

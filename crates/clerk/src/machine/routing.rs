@@ -119,7 +119,9 @@ impl ClerkMachine {
     }
 
     fn step_shard(&mut self, id: ShardId, now: Duration, input: Input) {
+        let has_witness = self.shards.iter().any(|(other, shard)| *other != id && shard.is_serving());
         let Some(shard) = self.shards.get_mut(&id) else { return };
+        shard.pool.set_witness(has_witness);
         shard.step(now, input);
         match self.outputs.is_empty() {
             true => self.outputs = shard.pool.outputs(),

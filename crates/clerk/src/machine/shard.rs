@@ -162,6 +162,11 @@ impl Shard {
         }
     }
 
+    /// Whether the shard has a connection, and no failure since its last reply.
+    pub(super) fn is_serving(&self) -> bool {
+        self.failures == 0 && self.pool.usable().next().is_some()
+    }
+
     /// Whether calls keep failing, so that other shards should be asked for this one's servers.
     pub(super) fn take_suspicion(&mut self) -> bool {
         let is_suspicious = self.failures >= SUSPICIOUS_FAILURES && !self.calls.is_empty();

@@ -83,6 +83,13 @@ impl JournalDirectory {
         Err(io::Error::other(format!("{FILES_MAX} proxies are already listening on this address")))
     }
 
+    /// Opens a cluster's [generations](super::generations) for appending, and returns their path too.
+    pub(super) fn open_generations(&self, cluster_id: &str, creates: bool) -> io::Result<(File, PathBuf)> {
+        let name = format!("{}{:016x}.generations", self.prefix, xxh3_64(cluster_id.as_bytes()));
+        let flags = if creates { OFlag::O_APPEND | OFlag::O_CREAT } else { OFlag::O_APPEND };
+        Ok((open_file(&self.open()?, &name, flags)?, self.path.join(name)))
+    }
+
     /// Whether the file is still at its path. This opens nothing, because a proxy that has run out
     /// of file descriptors must keep its journal.
     pub(super) fn contains(&self, locked: &LockedFile) -> bool {

@@ -4,7 +4,7 @@
 //! would save that system call, but it reports a full disk or a truncated file with `SIGBUS`.
 
 use std::{
-    io,
+    io, mem,
     os::unix::fs::FileExt,
     sync::atomic::{AtomicU64, Ordering},
 };
@@ -28,6 +28,8 @@ struct JournalFile {
     words: Vec<AtomicU64>,
     locked: Option<LockedFile>,
     saved: usize,
+    /// Whether a file has resisted deletion.
+    has_outdated: bool,
 }
 
 /// Gives a new router its journal, which continues the newest orphan, and all other orphans.
@@ -52,14 +54,20 @@ pub(super) fn inherit_orphans(directory: &JournalDirectory, router: &mut Router)
 fn load_orphans(directory: &JournalDirectory) -> Vec<JournalFile> {
     let load = |locked: LockedFile| {
         let words: Vec<_> = read(&locked).ok()?.into_iter().map(AtomicU64::new).collect();
-        Some(JournalFile { saved: words.len(), words, locked: Some(locked), directory: directory.clone() })
+        Some(JournalFile { saved: words.len(), words, locked: Some(locked), ..JournalFile::new(directory) })
     };
     directory.orphans().into_iter().flatten().filter_map(load).collect()
 }
 
 impl JournalFile {
     fn new(directory: &JournalDirectory) -> JournalFile {
-        JournalFile { directory: directory.clone(), words: Vec::new(), locked: None, saved: 0 }
+        JournalFile {
+            directory: directory.clone(),
+            words: Vec::new(),
+            locked: None,
+            saved: 0,
+            has_outdated: false,
+        }
     }
 
     fn is_intact(&self, locked: &LockedFile) -> bool {
@@ -127,7 +135,12 @@ impl JournalMemory for JournalFile {
         self.saved = 0;
         if let Some(Err(error)) = self.locked.take().map(LockedFile::delete) {
             warn!(error = %self.directory.explain(&error), "cannot delete the journal");
+            self.has_outdated = true;
         }
+    }
+
+    fn take_outdated(&mut self) -> bool {
+        mem::take(&mut self.has_outdated)
     }
 
     fn leave(&mut self) {

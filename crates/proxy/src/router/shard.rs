@@ -205,6 +205,16 @@ impl Shard {
         self.probes.values().any(|probe| probe.served.is_some())
     }
 
+    /// Whether a server has answered a heartbeat recently.
+    pub(super) fn is_serving(&self, now: Duration) -> bool {
+        self.has_served() && !self.is_stalled(now)
+    }
+
+    /// The latest known generation.
+    pub(crate) fn generation(&self) -> u64 {
+        self.pool.generation()
+    }
+
     /// Whether requests that any shard can answer avoid this one.
     pub(crate) fn is_down(&self) -> bool {
         self.availability != Availability::Up

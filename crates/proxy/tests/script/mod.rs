@@ -24,7 +24,7 @@ use pontoon_connection::protocol::{
 use pontoon_kv::Grant;
 use pontoon_proxy::{Admission, LinkEnd, Relay, RelayId, Router, Settings, Woken};
 use pontoon_resp::{
-    FrameParser, Parsed, RequestLimits, RequestParser,
+    FrameParser, Identity, Parsed, RequestLimits, RequestParser,
     cluster::{ShardId, Shards, Slot, SlotRange},
 };
 
@@ -65,6 +65,7 @@ pub struct Profile {
     pub announcement: Option<Announcement>,
     /// Number of member lists that the server has sent.
     pub member_lists: u64,
+    pub generation: u64,
 }
 
 pub struct Script {
@@ -79,6 +80,7 @@ pub struct Script {
     connections: BTreeMap<ConnectionId, (String, VecDeque<(Duration, WireRequest)>)>,
     /// Number of sessions that the servers have opened.
     pub sessions: u64,
+    pub closed_sessions: Vec<u64>,
     /// Number of session keepalives that the servers have handled.
     pub renewals: u64,
     /// The session whose keepalives fail.
@@ -141,6 +143,7 @@ impl Script {
             requests: 0,
             connections: BTreeMap::new(),
             sessions: 0,
+            closed_sessions: Vec::new(),
             renewals: 0,
             expired_session: None,
             requeues: Vec::new(),
@@ -375,7 +378,8 @@ impl Script {
         let slots = slots_of(name, self.has_split);
         let bulk = |text: &str| Reply::Bytes(Bytes::copy_from_slice(text.as_bytes()));
         let mut replies = Vec::new();
-        let Profile { condition, read_ms, extra, .. } = *self.profiles.entry(name.clone()).or_default();
+        let Profile { condition, read_ms, extra, generation, .. } =
+            *self.profiles.entry(name.clone()).or_default();
         while let Some((arrival, request)) = requests.front().filter(|(arrival, _)| *arrival <= self.now) {
             if !matches!(request, WireRequest::Identify | WireRequest::Members | WireRequest::Shards) {
                 let apply_state = match server {
@@ -394,15 +398,17 @@ impl Script {
             replies.push(match requests.pop_front().expect("it was just seen").1 {
                 WireRequest::Identify => {
                     let cluster = if server == Server::OfOtherCluster { "staging" } else { "ours" };
-                    let ids = [name.as_bytes()[0].into(), slots.first.number(), slots.last.number()];
-                    Reply::Array(
-                        [bulk(cluster)].into_iter().chain(ids.map(|id| Reply::Integer(id.into()))).collect(),
-                    )
+                    let (cluster, member) = (Some(cluster.into()), name.as_bytes()[0].into());
+                    Identity { cluster, member, slots, generation, ..Identity::default() }.to_reply()
                 }
                 WireRequest::Members => {
                     self.profiles.entry(name.clone()).or_default().member_lists += 1;
                     let row = |(id, name)| Reply::Array(vec![Reply::Integer(id), Reply::Nil, bulk(name)]);
-                    let names: &[&str] = if name == "x" { &["x:1"] } else { &["a:1", "b:1", "c:1"] };
+                    let names: &[&str] = match name.as_str() {
+                        "x" => &["x:1"],
+                        "y" => &["y:1"],
+                        _ => &["a:1", "b:1", "c:1"],
+                    };
                     Reply::Array((1..).zip(names.iter().copied()).map(row).collect())
                 }
                 WireRequest::Shards if let Some(error) = self.map_error => Reply::Error(error.into()),
@@ -412,6 +418,10 @@ impl Script {
                 }
                 WireRequest::CloseSession { .. } if let Some(error) = self.close_error => {
                     Reply::Error(error.into())
+                }
+                WireRequest::CloseSession { sid } => {
+                    self.closed_sessions.push(sid);
+                    Reply::Ok
                 }
                 WireRequest::OpenSession => {
                     self.sessions += 1;
@@ -492,7 +502,7 @@ impl Script {
 pub fn slots_of(server: &str, has_split: bool) -> SlotRange {
     let (lower, upper) = SlotRange::ALL.split(Slot::new(8192).expect("a slot")).expect("two halves");
     match server {
-        "x" => upper,
+        "x" | "y" => upper,
         _ if has_split => lower,
         _ => SlotRange::ALL,
     }

@@ -5,7 +5,8 @@
 //! or failed. If the answers disagree, the pool fails permanently, because asking again would pin
 //! whichever cluster happened to be up.
 //!
-//! A recovered shard keeps its cluster's id, so the pool also checks each server's generation.
+//! A recovered shard keeps its cluster's id, so the pool also checks each server's generation. So
+//! does a drill on cloned disks, which is why a later generation needs the word of a [`Witness`].
 
 use pontoon_resp::{ErrorCode, Reply, Standing};
 use tracing::{error, warn};
@@ -27,6 +28,14 @@ pub(super) enum Identity {
     Disputed(String),
 }
 
+/// The other shards. While one of them is serving, it knows of any successor that is ready.
+#[derive(Debug, Default)]
+pub(super) struct Witness {
+    pub(super) is_serving: bool,
+    /// This shard's servers, according to the latest map from another shard.
+    pub(super) servers: Vec<String>,
+}
+
 impl<T: Copy + PartialEq> Pool<T> {
     /// Returns the pinned cluster id, or `None` if the configured servers haven't answered yet or
     /// disagree.
@@ -44,8 +53,13 @@ impl<T: Copy + PartialEq> Pool<T> {
         self.generation
     }
 
+    /// Tells the pool whether another shard is serving the pool's owner. Call this before each step.
+    pub fn set_witness(&mut self, is_serving: bool) {
+        self.witness.is_serving = is_serving;
+    }
+
     /// Gives up the connections to earlier generations.
-    pub(super) fn raise_generation(&mut self, generation: u64) {
+    pub fn raise_generation(&mut self, generation: u64) {
         if generation <= self.generation {
             return;
         }

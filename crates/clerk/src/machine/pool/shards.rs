@@ -49,6 +49,9 @@ impl<T: Copy + PartialEq> Pool<T> {
     /// been removed without knowing it, in which case its member list never changes.
     pub fn learn(&mut self, shards: &Shards) {
         self.raise_generation(shards.map.generation(self.shard));
+        if shards.own != self.shard {
+            self.witness.servers = shards.map.servers(self.shard).to_vec();
+        }
         let knows_members = self.members().is_some();
         let names = shards.map.servers(self.shard).iter().filter(|name| is_address(name));
         self.list(names.cloned().collect(), shards.own == self.shard && !knows_members);
@@ -60,7 +63,17 @@ impl<T: Copy + PartialEq> Pool<T> {
         let at = self.position(connection).expect("a server has just answered");
         let server = &mut self.servers[at];
         let generation = server.endpoint.generation;
-        if slots.map(SlotRange::shard) != Some(self.shard) {
+        let is_foreign = slots.map(SlotRange::shard) != Some(self.shard);
+        let is_known = match is_foreign {
+            true => generation == 0,
+            // Below feature level 5, a map has no generations.
+            false => generation <= self.generation || self.witness.servers.contains(&server.endpoint.name),
+        };
+        if !is_known && self.witness.is_serving {
+            server.is_foreign |= is_foreign;
+            return self.disconnect(at, "the server's recovery is unknown to the other shards".to_string());
+        }
+        if is_foreign {
             server.is_foreign = true;
             server.state =
                 ServerState::Foreign { connection, timeout_at: self.now + self.options.connect_timeout };
