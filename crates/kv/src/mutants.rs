@@ -75,6 +75,23 @@ pub enum Mutant {
     /// Members are stored in the order in which raft-rs returns them.
     MembersNotSorted,
 
+    /// A leader announces entries that aren't on its disk yet.
+    AnnouncesUnsynced,
+    /// A follower commits announced entries that aren't on its own disk yet.
+    FollowerCommitsUnsynced,
+    /// A follower counts an announcement from the leader of another term.
+    AnnouncementOutlivesTerm,
+    /// A follower commits whichever entries it has at the announced indexes.
+    FollowerCommitsOlderTerms,
+    /// A leader announces entries to a follower although the two aren't a quorum.
+    AnnouncesWithoutQuorum,
+    /// A leader's reads don't wait for the entries that it has announced.
+    LeaderIgnoresFloor,
+    /// A follower's reads don't wait for the entries that were announced to other followers.
+    FollowerIgnoresFloor,
+    /// A server of a new shard counts the entries that it had synced in the parent shard.
+    ChildCountsParentsLog,
+
     /// A read doesn't wait for the pending writes of its own server.
     ReadOvertakesWrite,
     /// A leader doesn't tell a follower about the pending writes of the keys that it reads.

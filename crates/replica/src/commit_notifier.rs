@@ -17,7 +17,7 @@ use crate::{Message, MessageKind};
 /// The leader notifies them of every commit.
 #[derive(Default)]
 pub(crate) struct CommitNotifier {
-    /// The highest commit index that was sent to each member.
+    /// The highest commit index that each member was sent, or can work out by itself.
     sent: BTreeMap<NodeId, Index>,
     /// Uncommitted indexes, each with a member that waits for it.
     waiting: BTreeSet<(Index, NodeId)>,
@@ -37,8 +37,13 @@ impl CommitNotifier {
             MessageKind::Heartbeat => message.commit,
             _ => return,
         };
-        let sent = self.sent.entry(message.to).or_default();
-        *sent = message.commit.min(last_known).max(*sent);
+        self.on_known(message.to, message.commit.min(last_known));
+    }
+
+    /// Records that a member needs no notification up to `commit`.
+    pub(crate) fn on_known(&mut self, member: NodeId, commit: Index) {
+        let sent = self.sent.entry(member).or_default();
+        *sent = commit.max(*sent);
     }
 
     /// Registers `member` for a notification once `index` is committed.
@@ -61,6 +66,12 @@ impl CommitNotifier {
 
     pub(crate) fn is_own_listening(&self) -> bool {
         self.is_own_listening
+    }
+
+    /// Returns the indexes up to `last` whose commit a member is waiting for.
+    pub(crate) fn awaited(&self, last: Index) -> impl Iterator<Item = (Index, NodeId)> {
+        let waiting = self.waiting.iter().copied().take_while(move |(index, _)| *index <= last);
+        waiting.chain(self.listeners.iter().map(move |member| (last, *member)))
     }
 
     /// Returns the members to notify now that the log is committed up to `commit`.

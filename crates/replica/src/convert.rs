@@ -149,7 +149,8 @@ fn kind_to_raft(kind: MessageKind) -> eraftpb::MessageType {
         MessageKind::ClientQuery
         | MessageKind::ProposalsDropped
         | MessageKind::Probe
-        | MessageKind::ProbeResponse => {
+        | MessageKind::ProbeResponse
+        | MessageKind::Synced => {
             unreachable!("raft-rs gets no message of the kind {kind:?}")
         }
     }
@@ -170,6 +171,7 @@ pub(crate) fn message_from_raft(mut raft: eraftpb::Message) -> Message {
         request_snapshot: Index(raft.request_snapshot),
         reject: raft.reject,
         reject_hint: Index(raft.reject_hint),
+        read_floor: Index(0),
         context: raft.context,
         clock: ClusterTime(0),
         origin_ms: 0,

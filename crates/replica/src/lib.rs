@@ -39,7 +39,8 @@
 //! 3. The leader replicates the entry while writing it to its own disk ([`Output::Send`],
 //!    [`Output::Persist`]). Each follower acknowledges the entry once it's durable.
 //! 4. The entry is committed when a quorum has stored it. Followers learn this from the leader's
-//!    next message, and the follower that forwarded the proposal is notified immediately.
+//!    next message. The follower that forwarded the proposal is notified immediately, or commits
+//!    the entry by itself if it and the leader are a quorum and have both stored it.
 //! 5. Every member applies the entry ([`Output::Apply`]). The outcome comes back as
 //!    [`Input::Applied`], and the member that holds the request answers the client.
 //!
@@ -51,7 +52,8 @@
 //! Reads don't need a log entry. The member asks the leader for its commit index, and the leader
 //! confirms its leadership with a quorum (ReadIndex, section 6.4 of the [thesis]). Once the member
 //! has applied the log up to that index, it reads its local copy ([`Output::Read`]). There are no
-//! leader leases, so correctness doesn't depend on clocks.
+//! leader leases, so correctness doesn't depend on clocks. The read index also covers the entries
+//! that a follower may have committed by itself.
 //!
 //! # The log and snapshots
 //!
@@ -68,6 +70,8 @@
 //!   6.2). This keeps a poorly connected member from disrupting the group.
 //! - A leader doesn't wait for its own disk. An entry is committed and applied as soon as any
 //!   quorum has stored it.
+//! - A follower may commit an entry before its leader does, once the leader has announced that its
+//!   own disk has the entry.
 //! - A leader resigns in favor of another voter if it can't replicate, if its disk stops
 //!   responding, or if it stays several times slower than that voter ([`health`]).
 //! - The leader stamps each entry with the cluster clock, which tracks a majority of the servers'
@@ -92,6 +96,7 @@
 //! | `apply_lag` | how long committed entries wait to be applied |
 //! | `empty_entries`, `expiry_pace` | when a leader appends entries that remove data |
 //! | `commit_notifier` | notifies members of a commit at once if their clients wait for it |
+//! | `follower_commit` | the leader's announcements, and the floor that they set for reads |
 //! | `disk_space` | whether the cluster has disk space for more data |
 //! | `standby` | the lag of a standby, and the pauses between its snapshots |
 //! | `sharding` | a member's view of other shards, built from the next three rows |
@@ -114,6 +119,7 @@ mod convert;
 mod disk_space;
 mod empty_entries;
 mod expiry_pace;
+mod follower_commit;
 mod gate;
 pub mod gossip;
 mod gossiper;

@@ -49,7 +49,7 @@ pub enum MessageKind {
     /// An AppendEntries without entries: `commit`, `origin_ms`, and a ReadIndex round's `context`.
     Heartbeat = 4,
     /// The response to a heartbeat: the heartbeat's `context` and `origin_ms`, and the follower's
-    /// `commit` and `clock`.
+    /// `commit` and `clock`. `index` and `log_term` report the last entry on its disk, or are 0.
     HeartbeatResponse = 5,
     /// RequestVote (5.2): `index` and `log_term` of the last entry; `origin_ms`; `context` marks a
     /// leadership transfer.
@@ -71,11 +71,11 @@ pub enum MessageKind {
     TimeoutNow = 12,
     /// A follower asks the leader for a read index (thesis, 6.4). `entries[0].data` is the name
     /// that the follower has given to its ReadIndex round. `context` has hashes of the keys that it
-    /// reads, or is empty.
+    /// reads, or is empty. `index` and `log_term` as in a heartbeat response; `read_floor`.
     ReadIndex = 13,
     /// The response to a [`MessageKind::ReadIndex`]: `index` is the read index of the round
-    /// `entries[0].data`; `clock`; `origin_ms`. `context` has the uncommitted writes of the
-    /// request's keys.
+    /// `entries[0].data`; `clock`; `origin_ms`; `read_floor`. `context` has the uncommitted writes
+    /// of the request's keys.
     ReadIndexResponse = 14,
     /// A question about the receiver's clients, or the answer to such a question, in `context`. The
     /// server handles it, not the replica.
@@ -89,6 +89,9 @@ pub enum MessageKind {
     /// The response to a probe: the probe's `index`, and `vitals`. A member that gets no probes
     /// sends it anyway, with index 0.
     ProbeResponse = 18,
+    /// The leader announces that its disk has the log up to `index`, and that it and the receiver
+    /// are a quorum. Since feature level 5.
+    Synced = 19,
 }
 
 impl MessageKind {
@@ -133,6 +136,11 @@ pub struct Message {
     pub reject: bool,
     /// In a rejected append: the last index at which the logs may agree.
     pub reject_hint: Index,
+    /// With a read index: another follower may have committed up to here by itself, so the reads
+    /// wait for this entry too. It also counts as a [`MessageKind::Synced`]. In a request for a
+    /// read index: an earlier floor that the sender is stuck at, so it wants an answer without one.
+    /// Always 0 below feature level 5.
+    pub read_floor: Index,
     /// Opaque data that the response returns unchanged.
     pub context: Bytes,
     /// The sender's own clock, in Unix milliseconds. With a read index, the cluster clock instead.
@@ -167,6 +175,7 @@ impl Message {
             request_snapshot: Index(0),
             reject: false,
             reject_hint: Index(0),
+            read_floor: Index(0),
             context: Bytes::new(),
             clock: ClusterTime(0),
             origin_ms: 0,

@@ -7,6 +7,10 @@
 //!    other members share the same heartbeats.
 //! 3. The reads can be executed once the asking member has applied the log up to the read index.
 //!
+//! A follower may have [committed further by itself](crate::follower_commit), so a round has a
+//! [`Floor`] too, and doesn't end before that entry is committed. A hanging disk can't hold it up:
+//! each follower's response reports its disk, which lowers its part of that round's floor.
+//!
 //! Two shortcuts save messages, which matter to a client that sends one read at a time:
 //!
 //! - If the leader and the asking member are a majority by themselves, as in a group of three, the
@@ -23,7 +27,7 @@ mod reads;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    CallId, ClusterTime, Command, Index, NodeId,
+    CallId, ClusterTime, Command, Index,
     mutants::{Mutant, planted},
 };
 use raft::{RawNode, StateRole, eraftpb};
@@ -35,7 +39,9 @@ use self::{
     read_quorum::ReadQuorum,
     reads::{ReadIndexRequest, Reads},
 };
-use crate::{Message, commit_notifier::CommitNotifier, convert, io::Read, log::LogWindow};
+use crate::{
+    Message, commit_notifier::CommitNotifier, convert, follower_commit::Floor, io::Read, log::LogWindow,
+};
 
 type Raft = RawNode<LogWindow>;
 
@@ -81,8 +87,8 @@ impl ReadIndex {
         self.pending_writes.has_forwarded(read, next_index(raft))
     }
 
-    /// Takes note of the time and the pending writes in a leader's response, before raft-rs ends
-    /// the round.
+    /// Takes note of the time, the floor and the pending writes in a leader's response, before
+    /// raft-rs confirms the round.
     pub(crate) fn on_read_index_response(&mut self, response: &Message) {
         let decode = |&[a, b, c, d, index @ ..]: &[u8; 12]| {
             (KeyHash::from_le_bytes([a, b, c, d]), Index(u64::from_le_bytes(index)))
@@ -92,6 +98,11 @@ impl ReadIndex {
             // During a rolling upgrade, the leader may only tell when it answered.
             let at = if response.origin_ms == 0 { response.clock } else { ClusterTime(response.origin_ms) };
             self.reads.on_reached(&round.data, at, &writes);
+            if let Some(floor) = self.reads.floor_of(&round.data)
+                && !planted(Mutant::FollowerIgnoresFloor)
+            {
+                floor.raise(response.from, response.read_floor);
+            }
         }
     }
 
@@ -103,7 +114,7 @@ impl ReadIndex {
 
     pub(crate) fn on_leader_changed(&mut self, now: u64) {
         self.pending_writes.on_leader_changed();
-        self.reads.ask_again(now);
+        self.reads.on_leader_changed(now);
     }
 
     /// Encodes the uncommitted writes of the keys in a follower's request.
@@ -128,6 +139,9 @@ impl ReadIndex {
     pub(crate) fn on_tick(&mut self, raft: &mut Raft, now: u64) {
         self.release_withheld(raft);
         self.reads.on_tick(now);
+        if !leads(raft) {
+            self.reads.abandon_stuck_rounds(now);
+        }
     }
 
     /// Whether to start a ReadIndex round now. Without a leader, or before the leader has committed
@@ -142,7 +156,15 @@ impl ReadIndex {
 
     /// Starts a round for all waiting reads and requests. `id` becomes the round's name, and must
     /// be new, so that an answer to an earlier round never counts for this one.
-    pub(crate) fn start_round(&mut self, id: CallId, clock: ClusterTime, raft: &mut Raft, now: u64) {
+    pub(crate) fn start_round(
+        &mut self,
+        id: CallId,
+        clock: ClusterTime,
+        floor: Floor,
+        raft: &mut Raft,
+        now: u64,
+    ) {
+        let floor = if planted(Mutant::LeaderIgnoresFloor) { Floor::default() } else { floor };
         let round = Bytes::from([id.node.0.to_le_bytes(), id.nonce.to_le_bytes()].concat());
         let single = self.reads.is_single();
         raft.read_index(round.to_vec());
@@ -151,20 +173,26 @@ impl ReadIndex {
         {
             request.context = encode_keys(self.reads.waiting_keys().take(ASKED_KEYS_MAX));
         }
-        self.quorum.on_asked(round.clone(), single, &mut raft.raft.msgs);
-        self.reads.start_round(round, clock, now);
+        self.quorum.on_asked(round.clone(), single, &floor, &mut raft.raft.msgs);
+        self.reads.start_round(round, clock, floor, now);
     }
 
-    /// Ends a round: a majority has confirmed this leader, or the leader has answered this
-    /// follower. The round's reads now wait until `index` is applied. Returns the responses to
-    /// members whose requests shared the round.
-    pub(crate) fn on_confirmed(&mut self, round: &[u8], index: Index, raft: &Raft, now: u64) -> Vec<Message> {
+    /// Records that a majority has confirmed this leader, or that the leader has answered this
+    /// follower.
+    pub(crate) fn on_confirmed(&mut self, round: &[u8], index: Index, now: u64) {
         self.quorum.on_confirmed(round);
-        let requests = self.reads.on_confirmed(round, index, now);
+        self.reads.on_confirmed(round, index, now);
+    }
+
+    /// Ends the confirmed rounds whose floor is committed. Their reads now wait until their read
+    /// index is applied. Returns the responses to members whose requests shared these rounds.
+    #[inline]
+    pub(crate) fn end_rounds(&mut self, raft: &Raft, now: u64) -> Vec<Message> {
+        let requests = self.reads.end_rounds(Index(raft.raft.raft_log.committed), now);
         if !leads(raft) {
             return Vec::new(); // The members ask the next leader.
         }
-        requests.into_iter().map(|request| answer(request, index, raft)).collect()
+        requests.into_iter().map(|(request, index)| answer(request, index, raft)).collect()
     }
 
     /// Handles a follower's request for a read index.
@@ -173,30 +201,42 @@ impl ReadIndex {
     /// request itself confirms the leader. The follower sent the request after its reads had
     /// arrived, and neither member was in a later term at that time. So no newer leader can have
     /// committed anything before the reads arrived.
+    ///
+    /// For the same reason, the request's report lowers the follower's own part of the floor. Only
+    /// a round can lower the other parts, so a follower that is stuck at a floor gets one.
     pub(crate) fn on_read_index_request(
         &mut self,
         message: Message,
         clock: ClusterTime,
+        mut floor: Floor,
         raft: &Raft,
         notifier: &mut CommitNotifier,
     ) -> Vec<Message> {
         let writes = self.writes_for(&message, raft, notifier);
-        let Message { from, term, entries, .. } = message;
+        let Message { from, term, entries, index: synced, read_floor: stuck_at, .. } = message;
         let Some(entry) = entries.into_iter().next() else { return Vec::new() };
         let request = ReadIndexRequest { from, round: entry.data, writes, arrived_at: clock };
         let both = [raft.raft.id, from.0].into_iter().collect();
         let confirmed = term.0 == raft.raft.term && raft.raft.prs().has_quorum(&both);
         let learns = raft.raft.prs().conf().learners().contains(&from.0);
         let confirmed = confirmed || planted(Mutant::LearnerConfirms) && learns && term.0 == raft.raft.term;
-        if confirmed && raft.raft.commit_to_current_term() {
-            return vec![answer(request, Index(raft.raft.raft_log.committed), raft)];
+        let committed = Index(raft.raft.raft_log.committed);
+        floor.lower(from, synced);
+        let read_floor = if floor.index() > committed { floor.index() } else { Index(0) };
+        let needs_reports = read_floor > Index(0) && stuck_at > Index(0);
+        if confirmed && raft.raft.commit_to_current_term() && !needs_reports {
+            return vec![Message { read_floor, ..answer(request, committed, raft) }];
         }
         self.reads.push_request(request);
         Vec::new()
     }
 
-    pub(crate) fn on_heartbeat_response(&mut self, from: NodeId, round: &[u8]) {
-        self.quorum.on_answer(from, round);
+    pub(crate) fn on_heartbeat_response(&mut self, response: &Message) {
+        self.quorum.on_answer(response.from, &response.context);
+        // Only the round's name proves that the report is newer than the round's reads.
+        if let Some(floor) = self.reads.floor_of(&response.context) {
+            floor.lower(response.from, response.index);
+        }
     }
 
     /// Sends the heartbeats that were withheld during a round for a single read. The few followers

@@ -1,5 +1,6 @@
 //! The [`Replica`] type and its entry points. The submodules contain the input handlers.
 
+mod announcements;
 mod batching;
 mod bootstrap;
 mod cleanup;
@@ -40,6 +41,7 @@ use crate::{
     disk_space::ClusterSpace,
     empty_entries::EmptyEntries,
     expiry_pace::ExpiryPace,
+    follower_commit::Announcements,
     health::{LAG_ELECTIONS, Monitor},
     io::{Answer, Input, Output, Read, Ticket},
     leadership::{Leadership, SLOW_VOTE_FACTOR},
@@ -80,6 +82,9 @@ pub struct Replica {
     /// The undecided reads whose barriers are pending in `requests`, under the same tickets.
     undecided_reads: BTreeMap<Ticket, Read>,
     commit_notifier: CommitNotifier,
+    announcements: Announcements,
+    /// Only for a planted bug: this member's term and last entry when it left a parent shard.
+    parents_log: (Term, Index),
 
     writes: WriteQueue,
     trim: Trim,
@@ -123,6 +128,8 @@ impl Replica {
         let mut replica = Replica {
             trim: Trim::new(config.node, config.log_bytes_max, durable),
             commit_notifier: CommitNotifier::default(),
+            announcements: Announcements::default(),
+            parents_log: (Term(0), Index(0)),
             monitor: Monitor::new(&config),
             leadership: Leadership::new(&config, raft.raft.term),
             requests: Requests::new(&config),
@@ -251,6 +258,7 @@ impl Replica {
         self.start_read_round();
         self.run_ready_loop();
         self.notify_commits();
+        self.announce_synced();
         self.trim_log();
         self.collect_storage_requests();
         for (ticket, index, time) in self.read_index.reads.take_index_only(self.applied) {
@@ -352,11 +360,16 @@ impl Replica {
         self.disk_space.is_own_exhausted() && !self.is_cluster_full()
     }
 
-    /// Sets the fields of outgoing messages that report this server's clock and disk space, and
-    /// whether its clients wait for other clients' writes.
+    /// Sets the fields of outgoing messages that report this server's clock, disk space and last
+    /// synced entry, and whether its clients wait for other clients' writes.
     fn report_own_state(&mut self) {
         let cluster_space = self.cluster_space();
+        let synced = self.synced_index();
         for message in &mut self.messages {
+            if matches!(message.kind, MessageKind::HeartbeatResponse | MessageKind::ReadIndex) {
+                message.index = synced;
+                message.log_term = Term(self.raft.raft.raft_log.term(synced.0).unwrap_or(0));
+            }
             message.listens =
                 self.commit_notifier.is_own_listening() && message.kind == MessageKind::HeartbeatResponse;
             message.disk_space = match message.kind {

@@ -7,6 +7,7 @@ mod bounds;
 mod disk;
 mod expiry;
 mod flow_control;
+mod follower_commit;
 mod gate;
 mod health;
 mod idle;

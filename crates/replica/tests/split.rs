@@ -127,9 +127,13 @@ impl Pair {
     fn pass(&mut self, ticks: u64) {
         for _ in 0..ticks {
             self.0.iter_mut().for_each(|server| server.replica.step(Input::Tick));
-            for at in [PARENT, NEW].repeat(12) {
-                self.0[at].replica.outputs().into_iter().for_each(|output| self.perform(at, output));
-            }
+            self.exchange();
+        }
+    }
+
+    fn exchange(&mut self) {
+        for at in [PARENT, NEW].repeat(12) {
+            self.0[at].replica.outputs().into_iter().for_each(|output| self.perform(at, output));
         }
     }
 
@@ -280,4 +284,39 @@ fn a_stopped_server_takes_no_snapshot() {
     let message = Message::new(MessageKind::Snapshot, NodeId(1), NodeId(2));
     pair.0[NEW].replica.step(Input::Message(Message { term, snapshot: Some(meta), ..message }));
     assert_eq!(pair.0[NEW].replica.status().commit, cut);
+}
+
+/// The child's first term can be one in which this server followed the parent.
+#[test]
+fn a_child_counts_neither_its_parents_announcements_nor_unsynced_entries() {
+    for is_announced_in_child in [false, true] {
+        let mut pair = Pair::cut();
+        let Status { term, applied: cut, .. } = pair.0[NEW].replica.status();
+        let from = |node, kind| Message { term, ..Message::new(kind, NodeId(node), NodeId(2)) };
+        let (first, second) = (Index(cut.0 + 1), Index(cut.0 + 2));
+        let announcement =
+            |node| Input::Message(Message { index: second, ..from(node, MessageKind::Synced) });
+        pair.0[NEW].replica.step(announcement(1));
+        pair.0[PARENT].misses_gossip = false;
+        let stopped = pair.0[NEW].replica.gossip();
+        pair.0[PARENT].replica.step(Input::Gossip(stopped));
+        pair.exchange();
+        assert_eq!(pair.0[NEW].slots(), "8192-16383");
+
+        let child = &mut pair.0[NEW];
+        let entries = vec![Entry { index: second, term, ..Entry::default() }];
+        let append = Message { index: first, log_term: term, entries, ..from(3, MessageKind::Append) };
+        child.replica.step(Input::Message(append));
+        if is_announced_in_child {
+            child.replica.step(announcement(3));
+        }
+        let outputs = child.replica.outputs();
+        assert_eq!(child.replica.status().commit, first);
+        for output in outputs {
+            pair.perform(NEW, output);
+        }
+        pair.exchange();
+        let Status { last, commit, .. } = pair.0[NEW].replica.status();
+        assert_eq!((last, commit), (second, if is_announced_in_child { second } else { first }));
+    }
 }

@@ -20,7 +20,8 @@ fn leader() -> Script {
         purpose: MemberPurpose::Standby,
     };
     let data = Proposals::encode(&[Proposal::Admin { call: CallId { node: NodeId(2), nonce: 1 }, change }]);
-    let mut machine = Machine::open(MemStore::new(), Applied::initial((1..=3).map(NodeId))).unwrap();
+    let applied = Applied { level: Levels::KNOWN.highest, ..Applied::initial((1..=3).map(NodeId)) };
+    let mut machine = Machine::open(MemStore::new(), applied).unwrap();
     machine.apply(&[Entry { index: Index(2), term: Term(1), data, ..Entry::default() }]).unwrap();
     let mut leader = Script::leader_with(Config { log_bytes_max: Some(LOG_BYTES_MAX), ..config() }, 3);
     leader.step(Input::Members(machine.members().clone()));
@@ -52,6 +53,16 @@ fn a_lagging_standby_reports_lag_but_no_fault() {
     assert_eq!(health.standbys[0].lag_ms.map(|ms| ms / 1_000), Some(5));
     assert!(health.members.iter().all(|member| member.fault.is_none()), "{health:?}");
     assert_eq!((health.members.len(), health.failures_survived, health.broken_links), (3, 1, vec![]));
+}
+
+/// Failing back relies on a lag of zero.
+#[test]
+fn a_standby_lags_while_it_lacks_an_entry_that_a_follower_may_have_committed() {
+    let mut leader = leader();
+    leader.other_disks_hang = true;
+    assert!(leader.forward(2).iter().any(|line| line.contains("synced")));
+    leader.pass(5);
+    assert_eq!(leader.replica.health().unwrap().standbys[0].lag_ms, Some(100));
 }
 
 #[test]

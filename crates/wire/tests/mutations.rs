@@ -51,6 +51,7 @@ fn frames() {
             ..SnapshotMeta::default()
         }),
         context: Bytes::from("context"),
+        read_floor: Index(9),
         vitals: Some(Box::new(Vitals { links: vec![LinkVitals::default()], ..Vitals::default() })),
         ..Message::new(MessageKind::Append, NodeId(1), NodeId(2))
     };
@@ -60,6 +61,7 @@ fn frames() {
         Body::SnapshotResume(message.clone()),
         Body::SnapshotBegin(message.clone()),
         Body::Message(message),
+        Body::Message(Message::new(MessageKind::Synced, NodeId(1), NodeId(2))),
         Body::SnapshotBlock { sequence: 3, bytes: Bytes::from("block") },
         Body::SnapshotEnd { blocks: 4 },
         Body::SnapshotAck { next: 4 },

@@ -17,7 +17,7 @@ use pontoon_wire::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-const KINDS: [MessageKind; 18] = [
+const KINDS: [MessageKind; 19] = [
     MessageKind::Propose,
     MessageKind::Append,
     MessageKind::AppendResponse,
@@ -36,6 +36,7 @@ const KINDS: [MessageKind; 18] = [
     MessageKind::ProposalsDropped,
     MessageKind::Probe,
     MessageKind::ProbeResponse,
+    MessageKind::Synced,
 ];
 
 fn message(random: &mut Rng) -> Message {
@@ -77,6 +78,7 @@ fn message(random: &mut Rng) -> Message {
         request_snapshot: Index(random.magnitude()),
         reject: random.one_in(2),
         reject_hint: Index(random.magnitude()),
+        read_floor: Index(if random.one_in(3) { random.magnitude() } else { 0 }),
         listens: random.index(2) == 0,
         disk_space: [DiskSpace::Enough, DiskSpace::Low, DiskSpace::Exhausted][random.index(3)],
         context: data(random),
@@ -205,6 +207,21 @@ fn released_message_kinds_keep_their_numbers() {
     }
 }
 
+/// Version 0.3.0 refuses the flag, so a message without a floor must not have it.
+#[test]
+fn a_read_floor_is_encoded_only_if_there_is_one() {
+    let body = |floor| {
+        let response = Message::new(MessageKind::ReadIndexResponse, NodeId(1), NodeId(2));
+        let body = Body::Message(Message { read_floor: Index(floor), ..response });
+        bytes_of(&Frame { group: GroupId(1), body }).split_off(HEADER_BYTES)
+    };
+    let (without, with) = (body(0), body(7));
+    assert_eq!((without[1], with[1]), (0, 64));
+    assert_eq!(with[2..], [&without[2..], &7_u64.to_le_bytes()].concat());
+    let zero = [&with[..without.len()], &[0; 8]].concat();
+    assert!(matches!(decode(&sealed(1, &zero)), Err(FrameError::Malformed(_))));
+}
+
 #[test]
 fn every_frame_survives_encoding_and_any_split() {
     for_seeds(0..500, |seed| {
@@ -312,6 +329,7 @@ fn a_truncated_or_overlong_body_is_refused() {
 fn a_count_beyond_the_body_allocates_nothing() {
     let mut empty = message(&mut Rng::new(3));
     (empty.entries, empty.context, empty.snapshot) = (Vec::new(), Bytes::new(), None);
+    (empty.vitals, empty.read_floor) = (None, Index(0));
     let mut body = bytes_of(&Frame { group: GroupId(1), body: Body::Message(empty) }).split_off(HEADER_BYTES);
     let count = body.len() - 4;
     body[count..].copy_from_slice(&u32::MAX.to_le_bytes());

@@ -6,12 +6,14 @@ use bytes::Bytes;
 use pontoon_kv::NodeId;
 use raft::eraftpb;
 
+use crate::follower_commit::Floor;
+
 /// Withholds heartbeats that a leader doesn't need for a ReadIndex round.
 ///
 /// Any majority can confirm a round. In a group of three, one follower is enough. Asking only that
 /// follower saves a message, its answer and two context switches. If all members share a machine,
 /// that's a quarter of the cost of a single `GET`. So a round for a single read asks only the
-/// followers that confirmed another round in the same tick.
+/// followers that confirmed another round in the same tick, and those that can lower its floor.
 #[derive(Default)]
 pub(crate) struct ReadQuorum {
     /// The latest round, until it's confirmed.
@@ -26,12 +28,19 @@ pub(crate) struct ReadQuorum {
 
 impl ReadQuorum {
     /// Begins a round. If it's for a single read, withholds needless heartbeats.
-    pub(crate) fn on_asked(&mut self, round: Bytes, single: bool, messages: &mut Vec<eraftpb::Message>) {
+    pub(crate) fn on_asked(
+        &mut self,
+        round: Bytes,
+        single: bool,
+        floor: &Floor,
+        messages: &mut Vec<eraftpb::Message>,
+    ) {
         self.answered.clear();
         self.withheld.clear();
         if single && !self.responsive.is_empty() {
             let needless = |message: &mut eraftpb::Message| {
-                message.context == round && !self.responsive.contains(&NodeId(message.to))
+                let to = NodeId(message.to);
+                message.context == round && !self.responsive.contains(&to) && !floor.depends_on(to)
             };
             self.withheld.extend(messages.extract_if(.., needless));
         }
@@ -66,7 +75,7 @@ mod tests {
     fn only_answers_to_the_open_round_count() {
         let mut quorum = ReadQuorum::default();
         quorum.on_answer(NodeId(2), b""); // to an ordinary heartbeat
-        quorum.on_asked("round".into(), true, &mut Vec::new());
+        quorum.on_asked("round".into(), true, &Floor::default(), &mut Vec::new());
         quorum.on_answer(NodeId(2), b"");
         quorum.on_answer(NodeId(2), b"another");
         assert_eq!(quorum.answered, [].into());

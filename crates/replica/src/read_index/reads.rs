@@ -17,6 +17,7 @@ use super::{
     pending_writes::{Horizon, KeyHash, key_hashes},
 };
 use crate::{
+    follower_commit::Floor,
     io::{Answer, Read, RoundTime, Ticket},
     requests::{Answers, GiveUp},
 };
@@ -36,6 +37,10 @@ const PAUSE_US_MIN: u64 = 1_000;
 /// round trips: for the request to the leader, for an earlier round that the leader must finish
 /// first, and for the leader's heartbeats.
 const ROUND_TIMEOUT_TICKS: RangeInclusive<u64> = 12..=48;
+
+/// A follower waits for a floor until the second tick, which is at least one tick's time. Its wait
+/// depends only on its own disk, so the bound needn't grow with the round trip.
+const FLOOR_WAIT_TICKS: u64 = 2;
 
 /// Maximum number of other members' read index requests that wait for a round of this leader. If
 /// there are more, the leader drops them, and their senders ask again.
@@ -66,16 +71,30 @@ struct Round {
     asked_us: u64,
     /// The leader's clock when the round reached it. A new leader may answer much later.
     reached_at: ClusterTime,
+    floor: Floor,
+    /// The leader's commit index and the tick, once the round is confirmed.
+    confirmed: Option<(Index, u64)>,
     reads: Vec<Read>,
     requests: Vec<ReadIndexRequest>,
+}
+
+impl Round {
+    /// Returns the round's read index, once it's confirmed and its floor is committed.
+    fn read_index(&self, committed: Index) -> Option<Index> {
+        let (index, _) = self.confirmed?;
+        let floor = self.floor.index();
+        (floor <= committed).then_some(index.max(floor))
+    }
 }
 
 /// All reads without an answer.
 ///
 /// A read passes through four places. It's in `waiting` until a round starts, in `rounds` until the
-/// leader has answered, in `confirmed` until the read index is applied, and in `executing` while
-/// the driver executes it in the background. A read that must wait for pending writes is in `held`
-/// before it's in `confirmed`.
+/// leader has answered and the floor is committed, in `confirmed` until the read index is applied,
+/// and in `executing` while the driver executes it in the background. A read that must wait for
+/// pending writes is in `held` before it's in `confirmed`.
+///
+/// Invariant: outside `rounds`, every read index is committed, so any later leader reaches it.
 #[derive(Default)]
 pub(crate) struct Reads {
     waiting: Vec<Read>,
@@ -87,6 +106,8 @@ pub(crate) struct Reads {
     /// The duration of the last answered round.
     round_us: u64,
     uptime_us: u64,
+    /// A floor that this follower has waited for in vain, or 0.
+    stuck_floor: Index,
     /// The pending writes that the reads in `waiting` and `rounds` must see. Most have none.
     awaited: BTreeMap<Ticket, Horizon>,
     held: HeldReads,
@@ -195,6 +216,8 @@ impl Reads {
     fn has_room_for_round(&self) -> bool {
         let pause_us = (self.round_us / ROUNDS_MAX as u64).max(PAUSE_US_MIN);
         match self.rounds.len() {
+            // The leader takes longer over such a round, so the next one could overtake it.
+            rounds if self.stuck_floor > Index(0) => rounds == 0,
             ..UNPACED_ROUNDS_MAX => true,
             ROUNDS_MAX.. => false,
             rounds => self.rounds[rounds - 1].asked_us + pause_us <= self.uptime_us,
@@ -207,20 +230,54 @@ impl Reads {
     }
 
     /// Moves all waiting reads and requests into a round. `clock` counts only on a leader.
-    pub(crate) fn start_round(&mut self, name: Bytes, clock: ClusterTime, now: u64) {
-        let reads = std::mem::take(&mut self.waiting);
-        let requests = std::mem::take(&mut self.requests);
-        let asked_us = self.uptime_us;
-        self.rounds.push_back(Round { name, asked_at: now, asked_us, reached_at: clock, reads, requests });
+    pub(crate) fn start_round(&mut self, name: Bytes, clock: ClusterTime, floor: Floor, now: u64) {
+        self.rounds.push_back(Round {
+            name,
+            asked_at: now,
+            asked_us: self.uptime_us,
+            reached_at: clock,
+            floor,
+            confirmed: None,
+            reads: std::mem::take(&mut self.waiting),
+            requests: std::mem::take(&mut self.requests),
+        });
     }
 
-    /// Ends a round. Its reads now wait until `index` is applied. Returns the other members'
-    /// requests that shared the round.
-    pub(crate) fn on_confirmed(&mut self, name: &[u8], index: Index, now: u64) -> Vec<ReadIndexRequest> {
-        let Some(at) = self.rounds.iter().position(|round| round.name == name) else {
-            return Vec::new();
-        };
-        let mut round = self.rounds.remove(at).expect("the round was found there");
+    pub(super) fn floor_of(&mut self, name: &[u8]) -> Option<&mut Floor> {
+        self.rounds.iter_mut().find(|round| round.name == name).map(|round| &mut round.floor)
+    }
+
+    pub(crate) fn stuck_floor(&self) -> Index {
+        self.stuck_floor
+    }
+
+    pub(crate) fn on_confirmed(&mut self, name: &[u8], index: Index, now: u64) {
+        if let Some(round) = self.rounds.iter_mut().find(|round| round.name == name) {
+            round.confirmed.get_or_insert((index, now));
+        }
+    }
+
+    /// Ends the confirmed rounds whose floor is committed. Returns the other members' requests that
+    /// shared them, each with its read index.
+    #[inline]
+    pub(crate) fn end_rounds(&mut self, committed: Index, now: u64) -> Vec<(ReadIndexRequest, Index)> {
+        let mut requests = Vec::new();
+        while let Some(index) = self.rounds.iter().find_map(|round| round.read_index(committed)) {
+            // A round's read index also serves the earlier rounds that are still waiting for their
+            // floors. A lowered floor must not let its reads overtake theirs.
+            let first = self.rounds.iter().position(|round| round.confirmed.is_some());
+            let round = first.and_then(|at| self.rounds.remove(at)).expect("a round is confirmed");
+            let index = self.newest.map_or(index, |(_, newest)| index.max(newest));
+            requests.extend(self.end_round(round, index, now).into_iter().map(|request| (request, index)));
+        }
+        if self.stuck_floor <= committed && self.rounds.is_empty() {
+            self.stuck_floor = Index(0);
+        }
+        requests
+    }
+
+    /// Makes a round's reads wait until `index` is applied, and returns its requests.
+    fn end_round(&mut self, mut round: Round, index: Index, now: u64) -> Vec<ReadIndexRequest> {
         self.round_timeout_ticks = 2 * (now - round.asked_at);
         self.round_us = self.uptime_us.saturating_sub(round.asked_us);
         self.newest = self.newest.max(Some((round.asked_us, index)));
@@ -314,9 +371,25 @@ impl Reads {
         }
     }
 
+    /// On a follower, gives up all rounds if one has waited too long for its floor. Until that
+    /// floor is committed, the follower asks for read indexes without one.
+    pub(super) fn abandon_stuck_rounds(&mut self, now: u64) {
+        let is_stuck = |round: &&Round| round.confirmed.is_some_and(|(_, at)| at + FLOOR_WAIT_TICKS <= now);
+        if let Some(round) = self.rounds.iter().find(is_stuck) {
+            self.stuck_floor = round.floor.index();
+            self.ask_again(now);
+        }
+    }
+
+    /// Gives up all rounds, because the new leader's log may end before their floors.
+    pub(super) fn on_leader_changed(&mut self, now: u64) {
+        self.stuck_floor = Index(0);
+        self.ask_again(now);
+    }
+
     /// Gives up the rounds that started at tick `since` or before. Their reads wait for the next
     /// round.
-    pub(crate) fn ask_again(&mut self, since: u64) {
+    fn ask_again(&mut self, since: u64) {
         let mut again = Vec::new();
         while self.rounds.front().is_some_and(|round| round.asked_at <= since) {
             again.extend(self.rounds.pop_front().expect("there is a front").reads);
@@ -330,7 +403,7 @@ impl Reads {
     /// Makes all reads that the driver doesn't execute yet wait for the next round, because this
     /// member has moved to another log.
     pub(crate) fn start_over(&mut self) {
-        self.ask_again(u64::MAX);
+        self.on_leader_changed(u64::MAX);
         self.newest = None;
         self.waiting.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
         self.waiting.extend(self.held.take_if(|_| true));
@@ -385,15 +458,20 @@ mod tests {
         }
     }
 
+    fn confirm(reads: &mut Reads, name: &[u8], index: Index, now: u64) -> Vec<(ReadIndexRequest, Index)> {
+        reads.on_confirmed(name, index, now);
+        reads.end_rounds(index, now)
+    }
+
     #[test]
     fn read_index_requests_share_a_round_with_the_leaders_reads() {
         let mut reads = Reads::default();
         read(&mut reads, 1);
         reads.push_request(request("asked before"));
-        reads.start_round("first".into(), ClusterTime(0), 0);
+        reads.start_round("first".into(), ClusterTime(0), Floor::default(), 0);
         reads.push_request(request("asked after"));
-        let answered = reads.on_confirmed(b"first", Index(7), 0);
-        let names: Vec<_> = answered.iter().map(|request| &request.round[..]).collect();
+        let answered = confirm(&mut reads, b"first", Index(7), 0);
+        let names: Vec<_> = answered.iter().map(|(request, _)| &request.round[..]).collect();
         assert_eq!(names, [b"asked before"], "a round proves nothing for later requests");
         assert_eq!(reads.take_ready(Index(7)).len(), 1);
         assert!(reads.wants_round(), "the other request waits for the next round");
@@ -407,9 +485,9 @@ mod tests {
         let mut reads = Reads::default();
         recent(&mut reads, 5);
         assert!(reads.wants_round(), "a restarted server may be behind its earlier replies");
-        reads.start_round("round".into(), ClusterTime(0), 0);
+        reads.start_round("round".into(), ClusterTime(0), Floor::default(), 0);
         reads.on_clock(999_999);
-        reads.on_confirmed(b"round", Index(7), 0);
+        confirm(&mut reads, b"round", Index(7), 0);
         recent(&mut reads, 5);
         recent(&mut reads, 8);
         assert!(!reads.wants_round());
@@ -424,8 +502,8 @@ mod tests {
     fn pending_read_index_requests_are_bounded() {
         let mut reads = Reads::default();
         (0..1_000).for_each(|_| reads.push_request(request("again")));
-        reads.start_round("round".into(), ClusterTime(0), 0);
-        assert_eq!(reads.on_confirmed(b"round", Index(1), 0).len(), 256);
+        reads.start_round("round".into(), ClusterTime(0), Floor::default(), 0);
+        assert_eq!(confirm(&mut reads, b"round", Index(1), 0).len(), 256);
     }
 
     #[test]
@@ -453,12 +531,12 @@ mod tests {
         for now in 0..100 {
             reads.on_tick(now);
             if rounds > 0 && now - started == 14 {
-                reads.on_confirmed(&[rounds], Index(1), now);
+                confirm(&mut reads, &[rounds], Index(1), now);
             }
             if reads.wants_round() {
                 started = now;
                 rounds += 1;
-                reads.start_round(vec![rounds].into(), ClusterTime(0), now);
+                reads.start_round(vec![rounds].into(), ClusterTime(0), Floor::default(), now);
             }
         }
         assert_eq!(rounds, 2);
@@ -471,14 +549,14 @@ mod tests {
         for name in ["first", "second"] {
             read(&mut reads, 1);
             assert!(reads.wants_round());
-            reads.start_round(name.into(), ClusterTime(0), 0);
+            reads.start_round(name.into(), ClusterTime(0), Floor::default(), 0);
         }
         read(&mut reads, 3);
         read(&mut reads, 4);
         assert!(!reads.wants_round());
-        reads.on_confirmed(b"first", Index(1), 0);
-        reads.start_round("third".into(), ClusterTime(0), 0);
-        reads.on_confirmed(b"third", Index(1), 0);
+        confirm(&mut reads, b"first", Index(1), 0);
+        reads.start_round("third".into(), ClusterTime(0), Floor::default(), 0);
+        confirm(&mut reads, b"third", Index(1), 0);
         assert_eq!(reads.take_ready(Index(1)).len(), 3);
     }
 }

@@ -85,7 +85,7 @@ impl Replica {
         let _ = self.raft.step(convert::message_to_raft(message));
     }
 
-    fn leads_in(&self, term: Term) -> bool {
+    pub(super) fn leads_in(&self, term: Term) -> bool {
         self.leads() && term.0 == self.raft.raft.term
     }
 

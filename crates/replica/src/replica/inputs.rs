@@ -158,19 +158,25 @@ impl Replica {
             MessageKind::ProposalsDropped => return self.requests.on_dropped(message.index),
             // A follower asks for a read index.
             MessageKind::ReadIndex => {
-                let clock = self.clock.now();
+                self.on_synced_report(&message);
                 let answer = self.read_index.on_read_index_request(
                     message,
-                    clock,
+                    self.clock.now(),
+                    self.floor(),
                     &self.raft,
                     &mut self.commit_notifier,
                 );
                 return self.send_read_indexes(answer);
             }
             MessageKind::ReadIndexResponse => {
+                if message.read_floor > Index(0) {
+                    self.announcements.on_received(message.term, message.read_floor);
+                }
                 self.read_index.on_read_index_response(&message);
                 self.step_raft(message);
             }
+            // The leader's disk has the log up to this index.
+            MessageKind::Synced => return self.announcements.on_received(message.term, message.index),
             // Another initial member confirms that it has no data either.
             MessageKind::RequestPreVoteResponse if !message.reject && self.is_bootstrapping() => {
                 return self.on_first_pre_vote(message);
@@ -180,7 +186,8 @@ impl Replica {
                 self.step_raft(message);
             }
             MessageKind::HeartbeatResponse => {
-                self.read_index.on_heartbeat_response(message.from, &message.context);
+                self.on_synced_report(&message);
+                self.read_index.on_heartbeat_response(&message);
                 self.commit_notifier.set_listening(message.from, message.listens);
                 self.disk_space.on_response(message.from, message.disk_space);
                 self.step_heartbeat_response(message);

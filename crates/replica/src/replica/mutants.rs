@@ -1,6 +1,6 @@
 //! Planted bugs that need more than a condition: see [`pontoon_kv::mutants`].
 
-use pontoon_kv::NodeId;
+use pontoon_kv::{Index, NodeId};
 
 use super::Replica;
 
@@ -19,6 +19,15 @@ impl Replica {
             let held = matched[(matched.len() - 1) / 2];
             let term = self.raft.raft.term;
             self.raft.raft.raft_log.maybe_commit(held, term);
+        }
+    }
+
+    pub(super) fn synced_with_parents_log(&self) -> Index {
+        match self.parents_log {
+            (term, last) if term.0 == self.raft.raft.term => {
+                self.synced_index().max(last.min(self.last_index()))
+            }
+            _ => self.synced_index(),
         }
     }
 

@@ -16,11 +16,14 @@ use crate::{
 impl Replica {
     /// Handles everything that raft-rs has ready, and reacts to a change of leadership.
     pub(super) fn run_ready_loop(&mut self) {
+        self.commit_announced();
         self.release_committed();
         while self.raft.has_ready() {
             self.handle_ready();
             self.release_committed();
         }
+        let answers = self.read_index.end_rounds(&self.raft, self.now);
+        self.send_read_indexes(answers);
         let changed = self.leadership.observe(&self.raft.raft);
         if changed {
             self.requests.propose_again(self.now);
@@ -72,9 +75,7 @@ impl Replica {
             }
         }
         for state in ready.take_read_states() {
-            let answers =
-                self.read_index.on_confirmed(&state.request_ctx, Index(state.index), &self.raft, self.now);
-            self.send_read_indexes(answers);
+            self.read_index.on_confirmed(&state.request_ctx, Index(state.index), self.now);
         }
         let committed: Vec<_> =
             ready.take_committed_entries().into_iter().map(convert::entry_from_raft).collect();
@@ -170,7 +171,8 @@ impl Replica {
                 }
                 MessageKind::HeartbeatResponse => self.messages.push(message),
                 MessageKind::ReadIndex => {
-                    self.messages.push(Message { term: Term(self.raft.raft.term), ..message });
+                    let read_floor = self.read_index.reads.stuck_floor();
+                    self.messages.push(Message { term: Term(self.raft.raft.term), read_floor, ..message });
                 }
                 MessageKind::Snapshot => self.send(message),
                 // This member's longer log would win against a better candidate.
@@ -203,19 +205,24 @@ impl Replica {
     pub(super) fn start_read_round(&mut self) {
         if self.read_index.wants_round(&self.raft) {
             let id = self.requests.call_id();
-            self.read_index.start_round(id, self.clock.now(), &mut self.raft, self.now);
+            self.read_index.start_round(id, self.clock.now(), self.floor(), &mut self.raft, self.now);
         }
     }
 
     /// Sends read indexes to the followers that asked for them.
     ///
     /// The answer also tells the follower that the log is committed up to the read index. If the
-    /// follower may lack entries up to there, an append follows.
+    /// follower may lack entries up to there, an append follows. A floor also announces that
+    /// entry, so the follower needs only its own disk to get there.
     pub(super) fn send_read_indexes(&mut self, answers: Vec<Message>) {
         for answer in answers {
             let progress = self.raft.raft.prs().get(answer.to.0);
             if progress.is_none_or(|progress| progress.matched < answer.index.0) {
                 self.commit_notifier.notify_at(answer.index, answer.to);
+            }
+            if answer.read_floor > Index(0) {
+                self.announcements.on_sent(answer.term, answer.to, answer.read_floor);
+                self.commit_notifier.notify_at(answer.read_floor, answer.to);
             }
             self.messages.push(answer);
         }
@@ -223,6 +230,7 @@ impl Replica {
 
     /// Sends an append to the members that must hear of a commit at once.
     pub(super) fn notify_commits(&mut self) {
+        self.note_follower_commits();
         let due = self.commit_notifier.take_due(Index(self.raft.raft.raft_log.committed));
         if due.is_empty() {
             return;

@@ -1,6 +1,9 @@
 //! Carries out the steps of a [split](crate::split) on this member's log.
 
-use pontoon_kv::{Applied, Change, ConfState, Entry, Index, NodeId, Origin, SplitStep, Term};
+use pontoon_kv::{
+    Applied, Change, ConfState, Entry, Index, NodeId, Origin, SplitStep, Term,
+    mutants::{Mutant, planted},
+};
 use raft::{StateRole, eraftpb};
 
 use super::{Replica, membership::MembershipChanges, raw_node};
@@ -8,6 +11,7 @@ use crate::{
     HardState, Readiness, Restored,
     apply_lag::ApplyLag,
     convert,
+    follower_commit::Announcements,
     io::{Output, Persist},
     split::{Decision, NewServer, PeriodicWork, Transition},
 };
@@ -143,7 +147,12 @@ impl Replica {
         let hard_state = self.first_hard_state(entry);
         let trimmed = (entry.index, entry.term);
         let log = Restored { hard_state, applied, trimmed, ..Restored::default() };
+        if planted(Mutant::ChildCountsParentsLog) {
+            self.parents_log = (hard_state.term, self.last_index());
+        }
         self.raft = raw_node(&self.config, log);
+        // The child's terms repeat the parent's.
+        self.announcements = Announcements::default();
         self.update_membership();
         self.membership_changes = MembershipChanges::default();
         self.new_server = NewServer::electing(self.now);

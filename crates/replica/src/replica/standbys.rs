@@ -13,7 +13,7 @@ impl Replica {
         if !self.leads() || !self.raft.raft.commit_to_current_term() {
             return;
         }
-        let commit = Index(self.raft.raft.raft_log.committed);
+        let commit = self.commit_bound();
         for node in self.standby_ids() {
             let stored = self.raft.raft.prs().get(node.0).map_or(0, |progress| progress.matched);
             let mut standby = before.remove(&node).unwrap_or_else(|| Standby::new(commit));

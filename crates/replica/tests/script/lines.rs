@@ -27,10 +27,14 @@ impl Script {
                 format!("read index for {}: {index}", self.round(&message.entries[0].data))
             }
             MessageKind::ProposalsDropped => format!("repeat after {index}"),
+            MessageKind::Synced => format!("synced {index}"),
             MessageKind::TimeoutNow => "lead".to_string(),
             other => format!("{other:?}"),
         };
-        format!("n{} < {action}", message.to.0)
+        match message.read_floor.0 {
+            0 => format!("n{} < {action}", message.to.0),
+            floor => format!("n{} < {action}, floor {}", message.to.0, self.relative(floor)),
+        }
     }
 
     fn round(&mut self, name: &Bytes) -> char {

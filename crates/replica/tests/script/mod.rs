@@ -11,6 +11,7 @@
 //! | `apply 1-3` | applies the entries 1 to 3 |
 //! | `n2 < append 0+3 commit 0` | sends the same entries to n2, with the commit index |
 //! | `n2 < acknowledge 3` | acknowledges the entries up to 3 |
+//! | `n2 < synced 3` | announces that its own disk has the entries up to 3 |
 //! | `n2 < confirm a` | asks n2 to confirm the leader, for the ReadIndex round a |
 //! | `n2 < repeat after 3` | has dropped proposals of n2; the accepted ones end with entry 3 |
 //! | `1: 42` | answers the client with ticket 1 |
@@ -375,9 +376,18 @@ impl Script {
 
     /// A follower confirms n1's ReadIndex round with this letter.
     pub fn confirm(&mut self, from: u64, round: char) -> Vec<String> {
-        let context = self.rounds[round as usize - 'a' as usize].clone();
+        let context = self.round_name(round);
         let response = message(MessageKind::HeartbeatResponse, from, self.term());
         self.step(Input::Message(Message { context, ..response }))
+    }
+
+    pub fn round_name(&self, round: char) -> Bytes {
+        self.rounds[round as usize - 'a' as usize].clone()
+    }
+
+    /// Converts an index of the transcript to that of the log.
+    pub fn index(&self, index: u64) -> Index {
+        Index(self.first + index)
     }
 
     /// A follower answers a heartbeat.

@@ -12,6 +12,7 @@ const LISTENS: u8 = 4;
 const DISK_LOW: u8 = 8;
 const VITALS: u8 = 16;
 const DISK_EXHAUSTED: u8 = 32;
+const READ_FLOOR: u8 = 64;
 
 /// Length of a message's fixed part: kind, flags, eleven numbers and two lengths.
 const FIXED_BYTES: usize = 2 + 11 * 8 + 4 + 4;
@@ -29,6 +30,7 @@ pub(super) fn bytes(message: &Message) -> usize {
         + entries
         + snapshot
         + message.vitals.as_deref().map_or(0, vitals::bytes)
+        + if message.read_floor > Index(0) { 8 } else { 0 }
 }
 
 pub(super) fn encode(message: &Message, out: &mut BytesMut) {
@@ -42,7 +44,8 @@ pub(super) fn encode(message: &Message, out: &mut BytesMut) {
         DiskSpace::Exhausted => DISK_EXHAUSTED,
     };
     let has_vitals = if message.vitals.is_some() { VITALS } else { 0 };
-    out.put_u8(reject | snapshot | listens | disk_space | has_vitals);
+    let has_floor = if message.read_floor > Index(0) { READ_FLOOR } else { 0 };
+    out.put_u8(reject | snapshot | listens | disk_space | has_vitals | has_floor);
     out.put_u64_le(message.from.0);
     out.put_u64_le(message.to.0);
     out.put_u64_le(message.term.0);
@@ -77,6 +80,9 @@ pub(super) fn encode(message: &Message, out: &mut BytesMut) {
     if let Some(vitals) = &message.vitals {
         vitals::encode(vitals, out);
     }
+    if has_floor != 0 {
+        out.put_u64_le(message.read_floor.0);
+    }
 }
 
 /// Decodes a message from untrusted bytes, allocating at most twice the length of `body`.
@@ -84,7 +90,7 @@ pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
     let mut reader = Reader(body);
     let kind = message_kind(reader.u8()?)?;
     let flags = reader.u8()?;
-    if flags & !(REJECT | SNAPSHOT | LISTENS | DISK_LOW | VITALS | DISK_EXHAUSTED) != 0 {
+    if flags & !(REJECT | SNAPSHOT | LISTENS | DISK_LOW | VITALS | DISK_EXHAUSTED | READ_FLOOR) != 0 {
         return Err(FrameError::Malformed("unknown message flags"));
     }
     // Rust evaluates the fields in the order of this literal, which is the order of the bytes.
@@ -113,11 +119,19 @@ pub(super) fn decode(body: Bytes) -> Result<Message, FrameError> {
         entries: entries(&mut reader)?,
         snapshot: if flags & SNAPSHOT != 0 { Some(snapshot(&mut reader)?) } else { None },
         vitals: if flags & VITALS != 0 { Some(Box::new(vitals::decode(&mut reader)?)) } else { None },
+        read_floor: if flags & READ_FLOOR != 0 { read_floor(&mut reader)? } else { Index(0) },
     };
     if !reader.0.is_empty() {
         return Err(FrameError::Malformed("trailing bytes after a message"));
     }
     Ok(message)
+}
+
+fn read_floor(reader: &mut Reader) -> Result<Index, FrameError> {
+    match reader.u64()? {
+        0 => Err(FrameError::Malformed("a read floor is 0")),
+        index => Ok(Index(index)),
+    }
 }
 
 fn entries(reader: &mut Reader) -> Result<Vec<Entry>, FrameError> {
@@ -168,7 +182,7 @@ pub(super) fn put_count(count: usize, out: &mut BytesMut) {
 }
 
 fn message_kind(byte: u8) -> Result<MessageKind, FrameError> {
-    const KINDS: [MessageKind; 18] = [
+    const KINDS: [MessageKind; 19] = [
         MessageKind::Propose,
         MessageKind::Append,
         MessageKind::AppendResponse,
@@ -187,6 +201,7 @@ fn message_kind(byte: u8) -> Result<MessageKind, FrameError> {
         MessageKind::ProposalsDropped,
         MessageKind::Probe,
         MessageKind::ProbeResponse,
+        MessageKind::Synced,
     ];
     KINDS.into_iter().find(|&kind| kind as u8 == byte).ok_or(FrameError::Malformed("unknown kind of message"))
 }

@@ -56,6 +56,7 @@ const LEVEL_1: Rules = Rules {
     avoids_loading_code: false,
     new_indexes_are_complete: false,
     prunes_inherited_sessions: false,
+    follower_commit: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -107,7 +108,7 @@ const LEVEL_4: Rules = Rules {
 
 const LEVEL_5: Rules = Rules {
     release: "0.4.0",
-    revision: Some(1),
+    revision: Some(2),
     is_frozen: false,
     zeroes_undefined_products: true,
     reports_missing_entries: true,
@@ -118,6 +119,7 @@ const LEVEL_5: Rules = Rules {
     avoids_loading_code: true,
     new_indexes_are_complete: true,
     prunes_inherited_sessions: true,
+    follower_commit: true,
     ..LEVEL_4
 };
 
@@ -207,6 +209,8 @@ pub struct Rules {
     /// Whether a new shard closes the sessions that it doesn't need, and exempts the others from
     /// `sessions-max`.
     pub prunes_inherited_sessions: bool,
+    /// Whether a leader announces its synced entries, so that a follower can commit by itself.
+    pub follower_commit: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so
