@@ -13,6 +13,7 @@ mod eviction_policy;
 mod exactly_once;
 mod feature_level;
 mod fresh_cache;
+mod fresh_reads;
 mod job_delivery;
 mod leader_completeness;
 mod log_continues;
@@ -45,8 +46,9 @@ pub use bounded_memory::{Leftovers, check_sessions};
 pub(crate) use durable_membership::check_durable_membership;
 pub(crate) use eviction_policy::{ProtectedKeys, VOLATILE_PREFIX};
 pub use exactly_once::check_exactly_once;
-pub(crate) use feature_level::check_feature_level;
+pub(crate) use feature_level::{check_feature_level, check_message_level};
 pub(crate) use fresh_cache::{CacheRequest, FreshCache};
+pub(crate) use fresh_reads::FreshReads;
 pub(crate) use job_delivery::{JobDelivery, Queue};
 pub(crate) use log_continues::check_log_continues;
 pub(crate) use message_order::MessageOrder;
@@ -135,6 +137,11 @@ impl Checks {
             bounded_copies: BoundedCopies::default(),
             seen: BTreeMap::new(),
         }
+    }
+
+    /// The last entry that any server has committed.
+    pub(crate) fn committed(&self) -> Index {
+        self.durable_majority.checked()
     }
 
     /// Number of terms with a leader.

@@ -4,6 +4,7 @@ mod arrival_order;
 mod clocks;
 mod complete_results;
 mod figure_8;
+mod follower_commit;
 mod hanging_disk;
 mod hanging_reads;
 mod import;
@@ -37,6 +38,9 @@ use crate::{
 /// Size at which the log is trimmed in scripts with snapshots.
 const LOG_BYTES_MAX: u64 = 1_000;
 
+/// Duration of a step of [`until`], in microseconds. Shorter than the delay of a message.
+const STEP_US: u64 = 10;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Script {
     /// A read on any server waits for an uncommitted write of its key
@@ -45,6 +49,8 @@ pub enum Script {
     BlockedCallsEnd,
     /// Members that are two changes behind can't elect a leader under the old membership
     CandidateBehind,
+    /// A new shard whose first term repeats its parent's commits only entries that it has synced
+    ChildRepeatsTerm,
     /// A new and a restarted cluster repair clocks that were ahead at boot, despite an election
     ClockAheadAtBoot,
     /// The cluster undoes a jump of all clocks despite an election, but follows no other step back
@@ -69,6 +75,8 @@ pub enum Script {
     InitialMemberRestarts,
     /// A leader with a hanging disk hands over, and clients of all servers continue
     HangingDisk,
+    /// Every server answers reads while both followers' log disks hang after an announcement
+    HangingFollowers,
     /// A read that hangs in a server's disk ends at its deadline
     HangingReads,
     /// A split holds writes for at most two seconds plus an election, and refuses none
@@ -107,6 +115,10 @@ pub enum Script {
     SlowLearners,
     /// Slow writes on the leader don't starve the writes of followers
     SlowWrites,
+    /// An old leader's announcement commits no entry of the next leader
+    StaleAnnouncement,
+    /// A new leader's announcement commits no entry of the old leader
+    StaleTail,
     /// Standbys never vote, delay no write, and can't make the log grow without limit
     Standbys,
     /// A crashed member's subscribers leave the counts at once, but a paused member's stay
@@ -146,6 +158,10 @@ impl Script {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.log_bytes_max = Some(LOG_BYTES_MAX);
             }
+            Script::ChildRepeatsTerm => {
+                setup.config.limits.cluster_mode = ClusterMode::Strict;
+                setup.scheduling_us_max = MS;
+            }
             Script::ProxyCrashes | Script::ShardOutage | Script::SharedWrites => {
                 setup.config.limits.cluster_mode = ClusterMode::Strict;
                 setup.config.limits.session_ttl_ms = 300_000;
@@ -176,6 +192,7 @@ impl Script {
             Script::ArrivalOrder => arrival_order::reads(world, leader),
             Script::BlockedCallsEnd => blocked_calls_end(world, leader),
             Script::CandidateBehind => membership::candidate_behind(world, leader),
+            Script::ChildRepeatsTerm => follower_commit::child_repeats_term(world, leader),
             Script::ClockAheadAtBoot => clocks::ahead_at_boot(world, leader),
             Script::ClockRepair => clocks::clock_repair(world, leader),
             Script::ClockReset => clocks::clock_reset(world, leader),
@@ -188,6 +205,7 @@ impl Script {
             Script::Figure8 => figure_8::run(world, leader),
             Script::InitialMemberRestarts => splits::initial_member_restarts(world, leader),
             Script::HangingDisk => hanging_disk::run(world, leader),
+            Script::HangingFollowers => follower_commit::hanging_followers(world, leader),
             Script::HangingReads => hanging_reads::run(world, leader),
             Script::HeldWrites => splits::held_writes(world, leader),
             Script::Import => import::run(world, seed),
@@ -207,6 +225,8 @@ impl Script {
             Script::SlowClock => clocks::slow_clock(world, leader),
             Script::SlowLearners => membership::slow_learners(world, leader),
             Script::SlowWrites => slow_writes::run(world, leader, seed),
+            Script::StaleAnnouncement => follower_commit::stale_announcement(world, leader),
+            Script::StaleTail => follower_commit::stale_tail(world, leader),
             Script::Standbys => membership::standbys(world, leader),
             Script::StoppedSubscribers => subscribers::run(world, leader),
             Script::VoteReturns => membership::vote_returns(world),
@@ -256,5 +276,15 @@ fn blocked_calls_end(world: &mut World, old: Server) -> Result<(), Violation> {
     world.connect();
     let ended = wait_until(world, SECOND, |world| world.in_flight() == 0)?;
     ensure!(ended, "blocked requests end", "{} don't, after a second", world.in_flight());
+    Ok(())
+}
+
+/// Waits for a condition in steps that are shorter than a message's delay.
+fn until(world: &mut World, limit_us: u64, mut holds: impl FnMut(&World) -> bool) -> Result<(), Violation> {
+    let end = world.now() + limit_us;
+    while !holds(world) {
+        ensure!(world.now() < end, "the script continues", "a condition isn't met in time");
+        world.run_for(STEP_US)?;
+    }
     Ok(())
 }

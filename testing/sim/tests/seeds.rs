@@ -25,6 +25,9 @@ fn some_seeds_pass() {
         "batches with a slice of expiry",
         "deferred ticks",
         "clock repairs after a boot",
+        "follower commits beside a slow disk",
+        "follower commits beside a standby",
+        "follower commits with new voters",
     ] {
         assert!(total.get(reached) > 0, "no {reached}:\n{total}");
     }
@@ -84,6 +87,7 @@ fn some_seeds_pass_with_splits() {
     }
     for reached in [
         "splits of a child",
+        "follower commits after a split",
         "splits aborted after the cut",
         "faults aimed at splits",
         "gossip between parent and child",

@@ -23,6 +23,10 @@ impl DurableMajority {
         DurableMajority { checked, memberships: [(Index(0), initial)].into() }
     }
 
+    pub(super) fn checked(&self) -> Index {
+        self.checked
+    }
+
     pub(super) fn on_apply<'a>(
         &mut self,
         entry: &Entry,

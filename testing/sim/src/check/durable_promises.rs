@@ -25,6 +25,7 @@ pub(super) fn on_send(message: &Message, disk: &Disk) -> Result<(), Violation> {
         MessageKind::AppendResponse if !reject => {
             known.term > *term || (known.term == *term && disk.log.last().max(disk.state.index()) >= *index)
         }
+        MessageKind::Synced => disk.log.last().max(disk.state.index()) >= *index,
         MessageKind::RequestVote => known.term >= *term,
         // A leader that forgot its term could send other entries with the same index and term.
         MessageKind::Append if !message.entries.is_empty() => known.term >= *term,

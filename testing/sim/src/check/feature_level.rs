@@ -1,10 +1,10 @@
-//! No proposal in the log needs more than the cluster's feature level.
+//! No proposal in the log, and no message, needs more than the cluster's feature level.
 //!
 //! A real server with an older binary would stop at such a proposal. The simulated ones all run the
 //! newest code, which would only refuse it.
 
-use pontoon_kv::{Change, Entry, FeatureLevel, Proposal, Proposals};
-use pontoon_replica::needed_level;
+use pontoon_kv::{Change, Entry, FeatureLevel, Index, Proposal, Proposals};
+use pontoon_replica::{Message, MessageKind, needed_level};
 
 use super::{Violation, ensure};
 
@@ -25,5 +25,16 @@ pub(crate) fn check_feature_level(mut level: FeatureLevel, entries: &[Entry]) ->
             }
         }
     }
+    Ok(())
+}
+
+/// Checks a message in a group whose furthest member has applied `level`.
+pub(crate) fn check_message_level(level: FeatureLevel, message: &Message) -> Result<(), Violation> {
+    let announces = message.kind == MessageKind::Synced || message.read_floor > Index(0);
+    ensure!(
+        level.rules().follower_commit || !announces,
+        "messages stay within the feature level",
+        "at level {level}: {message:?}"
+    );
     Ok(())
 }

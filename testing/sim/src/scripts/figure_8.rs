@@ -6,17 +6,14 @@
 use bytes::Bytes;
 use pontoon_replica::Role;
 
-use super::next;
+use super::{next, until};
 use crate::{
-    check::{Violation, ensure},
+    check::Violation,
     cluster::{Cluster, Server, put},
     linearizability::Action,
     time::{MS, SECOND},
     world::World,
 };
-
-/// Duration of a step, in microseconds. Shorter than the delay of a message.
-const STEP_US: u64 = 10;
 
 pub(super) fn run(world: &mut World, first: Server) -> Result<(), Violation> {
     // The leader and one follower have an entry that the other three lack.
@@ -74,14 +71,4 @@ fn set_links(world: &mut World, selects: impl Fn(Server, Server) -> bool, up: bo
             world.set_link(from, to, up);
         }
     }
-}
-
-/// Waits for a condition in steps that are shorter than a message's delay.
-fn until(world: &mut World, limit_us: u64, mut holds: impl FnMut(&World) -> bool) -> Result<(), Violation> {
-    let end = world.now() + limit_us;
-    while !holds(world) {
-        ensure!(world.now() < end, "the script continues", "a condition isn't met in time");
-        world.run_for(STEP_US)?;
-    }
-    Ok(())
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use pontoon_connection::notify::{BlockedClients, Notifier, Reporter};
 use pontoon_kv::{Addresses, DirectoryId, Levels, Limits, Machine, MemStore, Members, NodeId, Store};
 use pontoon_replica::{
-    Config, DiskSpace, Input, Message, Output, Persist, Replica, SnapshotMeta, Status, Ticket, Topology,
+    Config, DiskSpace, Input, Message, Output, Persist, Replica, Role, SnapshotMeta, Status, Ticket, Topology,
 };
 use pontoon_swarm::Rng;
 
@@ -27,7 +27,7 @@ use super::{
     routes::address,
 };
 use crate::{
-    check::{ArrivalOrder, Violation, check_durable_membership},
+    check::{ArrivalOrder, FreshReads, Violation, check_durable_membership, check_message_level},
     cluster::Server,
     time::{MS, SECOND},
     trace::trace,
@@ -86,6 +86,7 @@ pub(crate) struct Process {
     pub(super) reporter: Reporter,
     pub(crate) inbox: Vec<Input>,
     arrivals: ArrivalOrder,
+    fresh_reads: FreshReads,
     iteration_is_due: bool,
     /// The ticks that an idle replica has slept through.
     deferred_ticks: u32,
@@ -263,6 +264,7 @@ impl World {
             notifier,
             published,
             arrivals: ArrivalOrder::default(),
+            fresh_reads: FreshReads::default(),
             inbox: Vec::new(),
             iteration_is_due: false,
             deferred_ticks: 0,
@@ -437,7 +439,10 @@ impl World {
     /// outputs.
     fn iterate(&mut self, server: Server) {
         let unix_ms = self.nodes[server].clock_ms(self.now, self.setup.config.tick_ms);
+        let group = self.nodes[server].disk.group;
+        let committed = self.groups[group].checks.committed();
         let process = self.nodes[server].process();
+        process.fresh_reads.set_group(group);
         process.iteration_is_due = false;
         let (before, outage) = (process.replica.status(), process.replica.outage());
         process.replica.step(Input::Clock { unix_ms, uptime_us: self.now });
@@ -452,6 +457,7 @@ impl World {
             }
             let has_members = matches!(input, Input::Members(_));
             process.arrivals.on_input(&input, self.now);
+            process.fresh_reads.on_input(&input, committed);
             process.replica.step(input);
             // A real server also answers gossip in the middle of a batch.
             gossip.extend(has_members.then(|| process.replica.gossip()));
@@ -460,9 +466,10 @@ impl World {
         process.drop_refused(offered, &outputs);
         let status = process.replica.status();
         let has_changed_service = process.replica.outage() != outage;
+        let fresh = process.fresh_reads.on_outputs(&outputs, status.applied);
         let ordered = process.arrivals.on_outputs(&outputs, self.now);
         let ordered = ordered.map(|reads| self.counts.add("reads behind pending writes", reads));
-        self.record(ordered);
+        self.record(ordered.and(fresh));
         if status.local_reads > before.local_reads {
             let name = if self.shards() > 1 { "local reads after a split" } else { "local reads" };
             self.counts.add(name, status.local_reads - before.local_reads);
@@ -484,8 +491,31 @@ impl World {
         self.observe_stamps(server, &status, &outputs);
         let result = self.check_iteration(server, &status, &outputs);
         self.record(result);
+        if self.groups[group].checks.committed() > committed && status.role == Role::Follower {
+            self.count_follower_commit(server, &status);
+        }
         self.perform_all(server, outputs);
         self.step_archiver(server, &status);
+    }
+
+    /// Counts a commit that a follower has made before its leader, and its circumstances.
+    fn count_follower_commit(&mut self, server: Server, status: &Status) {
+        let members = &self.nodes[server].running().members;
+        let has_standby = members.iter().any(|(node, _)| members.is_standby(node));
+        let has_new_voter = status.membership.voters.iter().any(|id| id.0 > self.setup.servers as u64);
+        let has_slow_disk =
+            self.nodes.iter().any(|node| node.hang.is_some() || node.sync_us != self.setup.sync_us);
+        for (name, applies) in [
+            ("follower commits", true),
+            ("follower commits after a split", self.shards() > 1),
+            ("follower commits beside a slow disk", has_slow_disk),
+            ("follower commits beside a standby", has_standby),
+            ("follower commits with new voters", has_new_voter && self.shards() == 1),
+        ] {
+            if applies {
+                self.counts.add(name, 1);
+            }
+        }
     }
 
     /// Checks an iteration before any of its outputs is performed.
@@ -497,7 +527,7 @@ impl World {
     ) -> Result<(), Violation> {
         self.check_standbys(server, status)?;
         let node = &self.nodes[server];
-        let Group { checks, servers, .. } = &mut self.groups[node.disk.group];
+        let Group { checks, servers, members, .. } = &mut self.groups[node.disk.group];
         checks.on_iteration(node.id, status, || node.log_with(outputs))?;
         checks.on_status(status, &node.disk)?;
         check_durable_membership(outputs, node.running().persists.iter(), &node.disk)?;
@@ -507,7 +537,13 @@ impl World {
                     checks.on_apply(status, entries, &|id| &self.nodes[servers[&id]].disk)?;
                 }
                 Output::Send(messages) => {
-                    messages.iter().try_for_each(|message| checks.on_send(message, &node.disk))?;
+                    for message in messages {
+                        checks.on_send(message, &node.disk)?;
+                        check_message_level(
+                            members.limits.level.max(node.running().members.limits.level),
+                            message,
+                        )?;
+                    }
                 }
                 _ => {}
             }
