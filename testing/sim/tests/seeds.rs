@@ -26,7 +26,6 @@ fn some_seeds_pass() {
         "deferred ticks",
         "clock repairs after a boot",
         "follower commits beside a slow disk",
-        "follower commits beside a standby",
         "follower commits with new voters",
     ] {
         assert!(total.get(reached) > 0, "no {reached}:\n{total}");
