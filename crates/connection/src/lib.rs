@@ -43,8 +43,8 @@ pub mod proxy;
 
 mod machine;
 
-pub use machine::{ConnectionMachine, End, Host};
-pub use pipeline::{RequestTimer, UNCHAINED_BYTES, copies};
+pub use machine::{ConnectionMachine, End, Host, Upcoming};
+pub use pipeline::{LOOKAHEAD_REQUESTS, RequestTimer, TRIAL_BACKOFF, UNCHAINED_BYTES, copies};
 pub use task::{Action, Progress, Task, Wakeup};
 
 /// The default request timeout. The value is below the 5 s after which redis-py resends a write,

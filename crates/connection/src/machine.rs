@@ -4,6 +4,7 @@ mod arrival;
 mod followers;
 mod host;
 mod invalidations;
+mod leading_reads;
 mod lookahead;
 mod phase;
 mod running;
@@ -32,11 +33,11 @@ use self::{
     running::Running,
     timers::Timers,
 };
-pub use self::{host::Host, phase::End};
+pub use self::{host::Host, leading_reads::Upcoming, phase::End};
 use crate::{
     Action, RequestTimer,
     notify::Portion,
-    pipeline::{InFlightLimit, Pipeline},
+    pipeline::{InFlightLimit, Pipeline, TRIAL_BACKOFF},
     protocol::{Cause, Notice},
     reply::{self, Outcome},
 };
@@ -61,6 +62,10 @@ pub struct ConnectionMachine<S> {
     limit: InFlightLimit,
     /// The next request, while it waits for earlier ones.
     unsent: Option<(Request, RequestTimer)>,
+    /// Whether `unsent` is a read that goes through the log for the sake of a write behind it.
+    is_leading: bool,
+    /// No chain begins before this time, because the latest one has failed.
+    chains_from: Option<Instant>,
     task: Option<Box<Running<S>>>,
     followers: Followers<S>,
     /// Numbers of the unanswered requests for a read index, which pipelined tasks may share.
@@ -82,6 +87,8 @@ impl<S> ConnectionMachine<S> {
             pipeline: Pipeline::default(),
             limit: InFlightLimit::default(),
             unsent: None,
+            is_leading: false,
+            chains_from: None,
             task: None,
             followers: Followers::default(),
             read_indexes: Vec::new(),
@@ -200,6 +207,9 @@ impl<S> ConnectionMachine<S> {
                 host.on_executed(submitted);
             }
             return;
+        }
+        if !matches!(answer, Answer::Reply(_)) && self.pipeline.is_chained(number) {
+            self.chains_from = Some(now + TRIAL_BACKOFF);
         }
         let may_retry = self.may_invite_retry(&answer, host);
         self.refuse_after(&answer);

@@ -12,15 +12,18 @@ use pontoon_kv::{Command, Refusal};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{self as resp, Protocol, Reply, Sink};
 
-pub(crate) use self::{in_flight_limit::InFlightLimit, order::Chaining};
-pub use self::{
-    order::UNCHAINED_BYTES,
-    timer::{RequestTimer, copies},
+pub(crate) use self::{
+    in_flight_limit::InFlightLimit,
+    order::{Access, Chaining, fits_chain},
 };
 use self::{
-    order::{Access, Order},
+    order::Order,
     slot::{Slot, State, Waiting},
     unordered::Unordered,
+};
+pub use self::{
+    order::{LOOKAHEAD_REQUESTS, TRIAL_BACKOFF, UNCHAINED_BYTES},
+    timer::{RequestTimer, copies},
 };
 use crate::{
     notify::{Invalidation, Mailbox},
@@ -44,6 +47,9 @@ const VALUE_BYTES_EXPECTED: usize = 1 << 20;
 /// out to be large, but a write's reply is lost if there is no room for it.
 const WRITE_VALUES_MAX: usize = REPLY_BYTES_MAX / VALUE_BYTES_EXPECTED;
 
+/// The state machine defers a [trial read](pontoon_kv::Guard::Trial) with a larger reply.
+const TRIAL_REPLY_BYTES: usize = REPLY_BYTES_MAX / in_flight_limit::REQUESTS_MAX;
+
 const REPLY_OVERHEAD_BYTES: usize = 64;
 
 const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
@@ -61,8 +67,8 @@ const ARGUMENT_OVERHEAD_BYTES: u64 = 64;
 /// Invariants:
 ///
 /// - `slots[i]` belongs to request number `first + i`.
-/// - `waiting`, `postponed`, `request_bytes`, `reply_bytes`, `values` and `order` are sums
-///   over the slots.
+/// - `waiting`, `postponed`, `request_bytes`, `reply_bytes`, `values`, `trials` and `order` are
+///   sums over the slots.
 /// - `bulk_write` is the number of an unanswered request.
 /// - `postponed_from` is the number of the first postponed request, if there is one.
 #[derive(Debug)]
@@ -77,8 +83,10 @@ pub(crate) struct Pipeline {
     postponed_from: u32,
     request_bytes: u64,
     reply_bytes: usize,
-    /// Expected number of values in the replies to unanswered requests.
+    /// Expected number of values in the replies to unanswered requests, other than `trials`.
     values: usize,
+    /// Unanswered trial reads, whose replies have a fixed limit.
+    trials: usize,
     /// Expected size of each value in a reply: the size of the largest recent value, reduced by 1/8
     /// with each reply.
     value_bytes: usize,
@@ -101,6 +109,7 @@ impl Default for Pipeline {
             request_bytes: 0,
             reply_bytes: 0,
             values: 0,
+            trials: 0,
             value_bytes: VALUE_BYTES_EXPECTED,
             bulk_write: None,
             order: Order::default(),
@@ -120,7 +129,8 @@ impl Pipeline {
     }
 
     pub(crate) fn has_room_for_replies(&self, encoded_bytes: usize) -> bool {
-        encoded_bytes + self.reply_bytes + self.values * self.value_bytes < REPLY_BYTES_MAX
+        let expected = self.values * self.value_bytes + self.trials * TRIAL_REPLY_BYTES;
+        encoded_bytes + self.reply_bytes + expected < REPLY_BYTES_MAX
     }
 
     pub(crate) fn bytes(&self) -> usize {
@@ -156,14 +166,16 @@ impl Pipeline {
         self.order.access(request, chaining)
     }
 
-    /// Like [`access`](Pipeline::access), but puts a read into the log if it can, so that the write
-    /// behind it needn't wait.
-    pub(crate) fn access_before_write(
-        &self,
-        request: &Request,
-        chaining: impl FnOnce() -> Chaining,
-    ) -> Option<Access> {
-        self.order.access_before_write(request, chaining)
+    /// See [`Order::may_lead`].
+    #[inline]
+    pub(crate) fn may_lead(&self, request: &Request) -> bool {
+        self.order.may_lead(request)
+    }
+
+    /// Whether the unanswered request with this number belongs to a chain.
+    pub(crate) fn is_chained(&self, number: u32) -> bool {
+        let state = &self.slots[number.wrapping_sub(self.first) as usize].state;
+        matches!(state, State::Waiting(Waiting { access: Access::Guarded(_), .. }))
     }
 
     /// Whether any read is unanswered.
@@ -196,7 +208,7 @@ impl Pipeline {
             Access::Guarded(_) => !command.is_some_and(Command::is_read),
             access => access == Access::Write,
         };
-        let mut waiting = Waiting { bytes, values, access, copy: None, timer };
+        let mut waiting = Waiting { bytes, values, is_trial: false, access, copy: None, timer };
         let request = self.begin(number, request, &mut waiting);
         self.request_bytes += bytes;
         self.slots.push_back(Slot { protocol, may_write, state: State::Waiting(waiting) });
@@ -207,7 +219,16 @@ impl Pipeline {
     #[inline(always)]
     fn begin(&mut self, number: u32, request: Request, waiting: &mut Waiting) -> Request {
         self.order.enter(waiting.access, waiting.bytes);
-        self.values += waiting.values;
+        waiting.is_trial = match (&request, waiting.access) {
+            (_, Access::Guarded(_)) | (Request::WithId(..), Access::Write) => {
+                request.command().is_some_and(Command::is_read)
+            }
+            _ => false,
+        };
+        match waiting.is_trial {
+            true => self.trials += 1,
+            false => self.values += waiting.values,
+        }
         self.waiting += 1;
         match (request, waiting.access) {
             // A logged read is never postponed. Submitted again, it would see later writes.
@@ -232,6 +253,20 @@ impl Pipeline {
                 request
             }
             (request, _) => request,
+        }
+    }
+
+    /// Counts a request as no longer in flight.
+    #[inline(always)]
+    fn leave(&mut self, number: u32, was: &Waiting) {
+        self.order.leave(was.access);
+        match was.is_trial {
+            true => self.trials -= 1,
+            false => self.values -= was.values,
+        }
+        self.waiting -= 1;
+        if was.is_unlogged_read() {
+            remove(&mut self.reads, number);
         }
     }
 
@@ -342,17 +377,12 @@ impl Pipeline {
             _ => waiting.is_unlogged_read() && behind,
         };
         if is_postponed && let State::Waiting(was) = std::mem::replace(state, State::Done(Reply::Nil)) {
-            self.order.leave(was.access);
-            self.waiting -= 1;
-            self.values -= was.values;
-            if was.is_unlogged_read() {
-                remove(&mut self.reads, number);
-            }
+            self.leave(number, &was);
             if !behind {
                 self.postponed_from = number;
             }
             self.postponed += 1;
-            *state = State::Postponed(was);
+            self.slots[at].state = State::Postponed(was);
         }
         is_postponed
     }
@@ -405,18 +435,13 @@ impl Pipeline {
         let State::Waiting(was) = std::mem::replace(state, done) else {
             panic!("request {number} was answered twice");
         };
-        self.order.leave(was.access);
+        self.leave(number, &was);
         if let Some(unordered) = &mut self.unordered {
             unordered.on_done(number);
         }
         self.bulk_write.take_if(|write| *write == number);
         self.request_bytes -= was.bytes;
         self.reply_bytes += reply_bytes;
-        self.values -= was.values;
-        self.waiting -= 1;
-        if was.is_unlogged_read() {
-            remove(&mut self.reads, number);
-        }
         if let Some(value_bytes) = reply_bytes.checked_div(was.values) {
             let faded = self.value_bytes - self.value_bytes / 8;
             self.value_bytes = faded.max(value_bytes);

@@ -147,7 +147,6 @@ fn queue_reports_keep_their_encoding() {
     }
     assert_eq!(QueueReport::parse(&words("PROXY QUEUED 2 DEL k")), Some(queued(&words("DEL k"))));
     assert_eq!(QueueReport::parse(&words("PROXY QUEUED")), Some(QueueReport::Cleared));
-    assert_notice(Notice::Contended, "*1 +contended");
 }
 
 #[test]

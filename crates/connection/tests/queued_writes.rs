@@ -88,9 +88,9 @@ impl Shard {
 
     fn serve(&mut self, client: usize) -> Vec<String> {
         let (Driver { machine, host, now }, input) = &mut self.clients[client];
-        while machine.advance(host, *now)
-            && let Some(words) = input.pop_front()
-        {
+        loop {
+            machine.look_for_write(input, host, *now);
+            let Some(words) = machine.advance(host, *now).then(|| input.pop_front()).flatten() else { break };
             if machine.on_next_request(&words, host, *now) {
                 machine.on_request(interpret(&words), RequestTimer::new(&PING, Vec::new()), host);
             }
@@ -223,7 +223,18 @@ fn clients_that_read_and_write_one_key_do_not_take_turns() {
         shard.send(client, "GET k;INCR k");
     }
     let lines = shard.answer(0, Reply::Nil);
-    assert_eq!(lines, ["0: incr k", "1: get k in the log", "1: incr k", "2: get k in the log", "2: incr k"]);
+    let chains = ["1: get k", "1: incr k", "2: get k", "2: incr k"].map(|line| format!("{line} in the log"));
+    assert_eq!((&*lines[0], &lines[1..]), ("0: incr k", &chains[..]));
+}
+
+#[test]
+fn clients_do_not_take_turns_if_their_writes_are_too_large_for_a_chain() {
+    let mut shard = Shard::new();
+    for client in 0..3 {
+        shard.send(client, &format!("GET k;SET k {}", "v".repeat(4 << 10)));
+    }
+    let lines = shard.answer(0, Reply::Nil);
+    assert_eq!(lines, ["0: set k", "1: get k in the log", "1: set k", "2: get k in the log", "2: set k"]);
 }
 
 #[test]
@@ -243,15 +254,6 @@ fn a_read_that_a_proxy_sends_late_precedes_the_writes_behind_it() {
     assert_eq!(shard.send(1, "GET k;INCR l"), NOTHING);
     shard.answer(0, Reply::Nil);
     assert_eq!(shard.send(0, "INCR b;GET l"), ["0: incr b", "0: get l in the log"]);
-}
-
-#[test]
-fn a_proxy_learns_that_its_writes_are_waiting_for_another_clients() {
-    let mut shard = Shard::with_proxy();
-    shard.send(1, "GET a;INCR k");
-    shard.send(0, "GET k;PROXY QUEUED 0 INCR k");
-    assert_eq!(shard.answer(1, Reply::Nil), ["1: incr k", "0: get k"]);
-    assert!(shard.driver(0).read().contains("contended"));
 }
 
 #[test]

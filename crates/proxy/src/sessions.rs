@@ -99,6 +99,10 @@ impl Sessions {
         self.open.len()
     }
 
+    pub(crate) fn has_idle(&self) -> bool {
+        !self.idle.is_empty()
+    }
+
     /// Number of relays that wait for a session.
     pub(crate) fn waiting(&self) -> usize {
         self.waiting.values().map(BTreeMap::len).sum()

@@ -6,6 +6,7 @@ mod dead_shards;
 mod deadlines;
 mod drain;
 mod lanes;
+mod leading_reads;
 mod local_reads;
 mod login;
 mod pipelines;

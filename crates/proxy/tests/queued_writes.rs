@@ -1,7 +1,5 @@
 //! The proxy's reports of writes that are waiting for earlier reads.
 
-use pontoon_connection::protocol::Notice;
-
 use crate::script::{NOTHING, Script};
 
 /// Connects client 1 to a server that takes reports. The pool has an idle session.
@@ -11,6 +9,12 @@ fn connected() -> Script {
     script.reply(1, "+OK 1 QUEUED");
     assert_eq!(script.reply(1, ":1"), ["1 < :1"]);
     script
+}
+
+/// Sends a write behind a read that is already in flight.
+fn queue_write(script: &mut Script) {
+    script.send(1, "GET a");
+    assert_eq!(script.send(1, "INCR b"), ["a < QUEUED 0 incr b"]);
 }
 
 #[test]
@@ -27,7 +31,7 @@ fn each_write_behind_a_read_is_reported_once_on_arrival() {
 #[test]
 fn the_reports_are_cleared_once_nothing_is_queued() {
     let mut script = connected();
-    script.send(1, "GET a;INCR b");
+    queue_write(&mut script);
     assert_eq!(script.reply(1, ":0"), ["1 < :0", "a < WRITE 1 2 2 INCR b", "a < QUEUED"]);
     assert_eq!(script.send(1, "INCR c"), ["a < WRITE 1 3 2 INCR c"]);
 }
@@ -35,7 +39,7 @@ fn the_reports_are_cleared_once_nothing_is_queued() {
 #[test]
 fn a_report_follows_the_clients_database_and_transaction() {
     let mut script = connected();
-    script.send(1, "GET a;INCR b");
+    queue_write(&mut script);
     assert_eq!(script.send(1, "SELECT 2;MULTI;INCR c"), NOTHING);
     assert_eq!(script.send(1, "EXEC"), ["a < QUEUED 2 incr c"]);
 }
@@ -52,7 +56,7 @@ fn a_write_behind_a_blocking_command_is_not_reported() {
 #[test]
 fn a_client_that_stops_reading_loses_its_reports() {
     let mut script = connected();
-    script.send(1, "GET a;INCR b");
+    queue_write(&mut script);
     script.stop_reading(1, 16 << 20);
     assert_eq!(script.send(1, "INCR c"), ["a < QUEUED"]);
 }
@@ -62,26 +66,4 @@ fn a_server_that_would_reply_gets_no_report() {
     let mut script = Script::new();
     script.connect(1);
     assert_eq!(script.send(1, "GET a;INCR b"), ["a < GET a"]);
-}
-
-#[test]
-fn after_contention_a_read_before_a_write_is_numbered_for_a_while() {
-    let mut script = connected();
-    script.notify(1, Notice::Contended);
-    assert_eq!(script.send(1, "GET a;INCR a"), ["a < WRITE 1 2 2 GET a", "a < WRITE 1 3 2 INCR a"]);
-    script.reply(1, ":0;:1");
-    assert_eq!(script.send(1, "GET a"), ["a < GET a"]);
-    script.reply(1, ":1");
-    script.pass(10_000);
-    assert_eq!(script.send(1, "GET a;INCR a"), ["a < GET a", "a < QUEUED 0 incr a"]);
-}
-
-#[test]
-fn after_a_pipeline_with_many_queued_writes_the_next_one_needs_no_reports() {
-    let (mut script, pipeline) = (connected(), format!("GET a{}", ";INCR b".repeat(8)));
-    assert_eq!(script.send(1, &pipeline)[1..], ["a < QUEUED 0 incr b"; 8]);
-    script.reply(1, ":0");
-    script.reply(1, &[":1"; 8].join(";"));
-    let lines = script.send(1, &pipeline);
-    assert!(lines.len() == 9 && lines.iter().all(|line| line.starts_with("a < WRITE")), "{lines:?}");
 }

@@ -66,7 +66,7 @@ pub enum Request {
     /// the client missed the reply, so once the write is proposed, its deadline is suspended until
     /// [`Input::ClientLeft`].
     Take(Command),
-    /// A `ONCE` command, a proxy's write, or a read between a proxy's writes. It's proposed like a
+    /// A `ONCE` command, a proxy's write, or a read before a proxy's write. It's proposed like a
     /// plain write, but takes effect exactly once however often the client retries it on any
     /// server. The answer describes only this attempt, not other attempts with the same id.
     ///

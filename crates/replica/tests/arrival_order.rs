@@ -1,7 +1,7 @@
 //! A read waits for the writes of its keys that arrived before it. See [`script`] for the notation.
 
 use bytes::Bytes;
-use pontoon_kv::{Command, NodeId, Term};
+use pontoon_kv::{Command, Guard, NodeId, Term};
 use pontoon_replica::{Input, Message, MessageKind, Request, Sender, Ticket};
 
 use crate::script::{NOTHING, Script, command};
@@ -164,4 +164,17 @@ fn a_leaders_logged_read_follows_a_forwarded_write_that_waits_for_the_same_appen
     assert_eq!(leader.replica.status().last.0, before.0 + 2, "the earlier read and the write are appended");
     leader.acknowledge(2, 3);
     assert_eq!(answers(leader.acknowledge(3, 3)), ["1: 1", "2: 0"], "the read comes after the write");
+}
+
+#[test]
+fn a_chained_read_follows_a_forwarded_write_without_breaking_its_chain() {
+    let (mut leader, mut follower) = (Script::leader(3), Script::follower());
+    leader.disk_hangs = true;
+    leader.client(1, "INCR other");
+    follower.client(1, "INCR k");
+    leader.step(Input::Message(message_of(&follower, MessageKind::Propose, 2, &leader)));
+    let before = leader.replica.status().last;
+    leader.request(2, Request::Guarded(Guard::Trial, command("EXISTS l")));
+    leader.request(3, Request::Guarded(Guard::Chained, command("EXISTS k")));
+    assert_eq!(leader.replica.status().last.0, before.0 + 1, "only the forwarded write is appended");
 }

@@ -294,7 +294,7 @@ async fn a_refusal_of_only_one_request_prompts_no_resend() {
     for reason in
         [NotExecuted::Rejoining, NotExecuted::NoOwner, NotExecuted::Refused(pontoon_kv::Refusal::NotOwner)]
     {
-        client.send([frame(&["GET", "a"]), frame(&["INCR", "b"])].concat()).await;
+        client.send([frame(&["DBSIZE"]), frame(&["INCR", "b"])].concat()).await;
         let read = server.next_requests(1).await[0].0;
         server.core.answer(vec![(read, Answer::NotExecuted(reason))]);
         server.answer_single(Reply::Integer(1)).await;

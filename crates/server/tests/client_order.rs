@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, num::NonZero};
 
 use bytes::BytesMut;
+use pontoon_connection::TRIAL_BACKOFF;
 use pontoon_kv::{Command, Database, Guard, Refusal, Seq, SessionId};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::{Protocol, Reply};
@@ -17,7 +18,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::{runtime::Handle, sync::oneshot};
 
 use crate::client_support::{
-    Client, Rng, Server, TIMEOUT, command, execute, frame, server_and_client, settings,
+    Client, Rng, Server, TIMEOUT, command, execute, frame, pass, server_and_client, settings,
 };
 
 fn command_of(request: &Request) -> &Command {
@@ -73,14 +74,90 @@ async fn reads_and_writes_keep_their_order_across_keys() {
     let cases: [(&[&str], &[&str]); 7] = [
         (&["SET k 1", "GET k", "SET k 2", "GET k"], &["WLWL"]),
         (&["SET lock me NX", "GET count"], &["WL"]),
-        (&["GET count", "DEL lock"], &["R", "W"]),
-        (&["GET a", "GET b", "SET c 1", "GET d", "SET e 1", "GET f"], &["RR", "WLWL"]),
+        (&["GET count", "DEL lock"], &["TC"]),
+        (&["GET a", "GET b", "SET c 1", "GET d", "SET e 1", "GET f"], &["TCCCCC"]),
         (&["SET a 1", "SET b 1", "KEYS *", "HGETALL c", "GET d"], &["WW", "RRR"]),
         (&["SET a 1", "GET b", "HGETALL c", "SET d 1"], &["WLTC"]),
-        (&["GET a", "PUBLISH channel text"], &["R", "W"]),
+        (&["GET a", "PUBLISH channel text"], &["TC"]),
     ];
     for (pipeline, expected) in cases {
         assert_eq!(batches(&server, &mut client, pipeline, "x").await, expected, "{pipeline:?}");
+    }
+}
+
+#[tokio::test]
+async fn reads_are_logged_only_if_a_write_would_join_their_chain() {
+    let (server, mut client) = server_and_client().await;
+    let large = format!("SET k {}", "v".repeat(4 << 10));
+    let cases: [(&[&str], &[&str]); 6] = [
+        (&["HGETALL h", "EXPIRE h 60"], &["TC"]),
+        (&["GET a", "HGETALL h"], &["RR"]),
+        (&["GET a", "SCAN 0", "DEL a"], &["RR", "W"]),
+        (&["SCAN 0", "GET a", "DEL a"], &["RR", "W"]),
+        (&["GET a", &large], &["R", "W"]),
+        (&["GET a", "LPOP k 33"], &["R", "W"]),
+    ];
+    for (pipeline, expected) in cases {
+        assert_eq!(batches(&server, &mut client, pipeline, "x").await, expected, "{pipeline:?}");
+    }
+    for (reads, expected) in
+        [(32, vec![format!("T{}", "C".repeat(32))]), (33, vec!["R".repeat(33), "W".into()])]
+    {
+        let pipeline = [vec!["GET a"; reads], vec!["DEL a"]].concat();
+        assert_eq!(batches(&server, &mut client, &pipeline, "x").await, expected);
+    }
+}
+
+#[tokio::test]
+async fn a_read_leads_a_transaction_only_if_that_writes() {
+    let server = Server::start().await;
+    let _writer = server.send("GET a\r\nMULTI\r\nINCR n\r\nEXEC\r\n").await;
+    let chain = server.next_requests(2).await;
+    assert!(matches!(
+        chain[..],
+        [(_, Request::Guarded(Guard::Trial, _)), (_, Request::Guarded(Guard::Chained, _))]
+    ));
+    let _reader = server.send("GET a\r\nMULTI\r\nGET n\r\nEXEC\r\n").await;
+    assert!(server.next_requests(2).await.iter().all(|(_, request)| command_of(request).is_read()));
+}
+
+#[tokio::test]
+async fn the_reads_of_read_only_users_and_of_caches_stay_out_of_the_log() {
+    let server = Server::start().await;
+    server.publish_user("anna", "on >sesame allkeys +@read");
+    for setup in [&["AUTH", "anna", "sesame"], &["CLIENT", "TRACKING", "ON"]] {
+        let mut client = server.connect().await;
+        client.ask(setup, "+OK\r\n").await;
+        client.send("GET a\r\nDEL a\r\n").await;
+        assert_eq!(server.next().await[0].1, Request::Plain(Command::get("a")), "{setup:?}");
+    }
+}
+
+#[tokio::test]
+async fn reads_stay_out_of_the_log_for_a_while_after_a_chain_has_failed() {
+    let pipeline = ["GET a", "DEL a"];
+    for reason in [NotExecuted::Refused(Refusal::Deferred), NotExecuted::TimedOut] {
+        let server = Server::start().await;
+        let mut client = server.send("GET a\r\nDEL a\r\n").await;
+        let chain = server.next_requests(2).await;
+        server
+            .core
+            .answer(chain.iter().map(|(ticket, _)| (*ticket, Answer::NotExecuted(reason.clone()))).collect());
+        if reason == NotExecuted::TimedOut {
+            for _ in pipeline {
+                client.expect_line("-NO").await;
+            }
+        } else {
+            for request in pipeline {
+                let [(ticket, again)] = &server.next().await[..] else { panic!("the write must wait") };
+                assert_eq!(*again, Request::Plain(command(request)));
+                server.answer(*ticket, Reply::Ok);
+                client.expect("+OK\r\n").await;
+            }
+        }
+        assert_eq!(batches(&server, &mut client, &pipeline, "x").await, ["R", "W"]);
+        pass(TRIAL_BACKOFF).await;
+        assert_eq!(batches(&server, &mut client, &pipeline, "x").await, ["TC"]);
     }
 }
 

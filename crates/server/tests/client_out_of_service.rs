@@ -99,7 +99,7 @@ async fn a_refusal_names_the_specific_cause_of_the_outage() {
     for (outage, cause) in causes {
         let (server, mut client) = start().await;
         // The write waits for the read, so the connection itself refuses it.
-        client.send("GET a\r\nINCR a\r\n").await;
+        client.send("DBSIZE\r\nINCR a\r\n").await;
         let read = server.next().await[0].0;
         server.core.update_notice(|notice| notice.outage = Some(outage));
         server.core.answer(vec![(read, Answer::NotExecuted(NotExecuted::TimedOut))]);

@@ -130,6 +130,7 @@ fn run_applications(seeds: u64, change: fn(Scenario) -> Scenario, flag: &str) ->
     ] {
         assert!(total.get(checked) > scaled(1_000), "too few {checked}:\n{total}");
     }
+    assert!(total.get("leading reads in the log") > scaled(100), "{total}");
     assert!(total.get("keyspace notifications") > scaled(100), "{total}");
     total
 }

@@ -77,17 +77,17 @@ fn single_requests_take_only_the_round_trips_that_raft_needs() {
 }
 
 #[test]
-fn a_mixed_pipeline_changes_paths_at_most_once() {
+fn a_mixed_pipeline_takes_as_long_as_one_write() {
     check_trips([1, 2], |world| repeat(world, &["SET k 1", "GET k", "SET k 2", "ZRANGE z 0 9"].repeat(5)));
-    check_trips([2, 3], |world| repeat(world, &["HGETALL h", "EXPIRE h 60"].repeat(10)));
-    check_trips([2, 3], |world| {
+    check_trips([1, 2], |world| repeat(world, &["HGETALL h", "EXPIRE h 60"].repeat(10)));
+    check_trips([1, 2], |world| {
         repeat(world, &[&["GET k", "DEL k"][..], &["GET k"; 17], &["DEL k"]].concat())
     });
     let requests = ["HSET h f v", "HGETALL h", "INCR n", "GET n", "MGET n m", "SADD s x", "SMEMBERS s"];
     for seed in 0..5 {
         let mut rng = Rng::new(seed);
         let pipeline: Vec<_> = (0..20).map(|_| *rng.pick(&requests)).collect();
-        check_trips([2, 3], |world| repeat(world, &pipeline));
+        check_trips([1, 2], |world| repeat(world, &pipeline));
     }
 }
 

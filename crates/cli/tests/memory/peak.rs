@@ -7,7 +7,7 @@ use pontoon_resp::Reply;
 use pontoon_swarm::short_or_long;
 
 use super::{MIB, call, check_peak, memory_mib, peak_mib, pipeline, replay, start, take_turn, words};
-use crate::support::{Cluster, FULL_SIZE_LOG, wait_until};
+use crate::support::{Cluster, FULL_SIZE_LOG, proxy::Proxy, wait_until};
 
 /// Number and size of the values in a reply of 20 MiB, to a command of about 200 bytes.
 const VALUES: usize = 20;
@@ -92,6 +92,27 @@ fn a_server_never_holds_two_large_writes() {
     replay(&mut cluster);
     check(&cluster);
     assert_eq!(cluster.connect(1).call(&["DBSIZE"]), Reply::Integer(3 * 27 + 70_000));
+}
+
+/// The write draws the reads into the log, where their replies would take 512 MiB at once.
+#[test]
+fn large_reads_before_a_write_stay_within_the_connections_memory() {
+    const READS: usize = 32;
+    let _turn = take_turn();
+    let cluster = start(&Limits::DEFAULT);
+    let proxy = Proxy::start(&cluster, &["--memory-bytes", "256MiB", "--request-timeout", "100s"]);
+    let value = Reply::Bytes(vec![b'v'; 16 * MIB].into());
+    let requests = [vec![words("GET k"); READS], vec![words("DEL k")]].concat();
+    for mut client in [cluster.connect(1), proxy.connect()] {
+        // Small values first, so that the connection expects small replies.
+        assert_eq!(pipeline(&mut client, &vec![words("GET k"); 200]), vec![Reply::Nil; 200]);
+        assert_eq!(call(&mut client, words(&format!("SET k {}", "v".repeat(16 * MIB)))), Reply::Ok);
+        let mut replies = client.replies_to(&requests);
+        assert!(replies.by_ref().take(READS).all(|reply| reply == value));
+        assert_eq!(replies.next(), Some(Reply::Integer(1)));
+        let peak = peak_mib(&cluster, 1);
+        assert!(peak < 384, "the server has needed {peak} MiB");
+    }
 }
 
 /// The replies total several times the server's memory bound. A reader that gets no CPU time for a

@@ -1,7 +1,7 @@
 //! Keeps the order of arrival across connections: publishes this connection's
 //! [queued writes](crate::notify::QueuedWrites), and holds its reads for those of others.
 
-use std::{mem, time::Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use pontoon_kv::Command;
@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{
     notify::Reader,
-    protocol::{Control, Envelope, Notice, QueueReport},
+    protocol::{Control, Envelope, QueueReport},
 };
 
 /// Maximum number of previewed requests.
@@ -110,6 +110,18 @@ impl<S> ConnectionMachine<S> {
             && self.review_wait(request, host, now)
     }
 
+    /// Whether the current request is a quick read that has waited for another connection's write,
+    /// while this connection's writes were waiting for it.
+    ///
+    /// If each of many connections reads a key and then writes it, they would take turns, with a
+    /// commit for each. So this one read goes through the log, even if its write fits no chain.
+    #[inline]
+    pub(super) fn is_contended(&self, request: &Request) -> bool {
+        self.lookahead.as_ref().is_some_and(|own| own.wait != Wait::None && own.has_seen_writes())
+            && !self.pipeline.has_reads()
+            && matches!(request, Request::Plain(read) if read.is_read() && read.is_quick())
+    }
+
     /// Records that the current request goes to the core.
     #[inline]
     pub(super) fn on_submit(&mut self, request: &Request) {
@@ -168,16 +180,6 @@ impl<S> ConnectionMachine<S> {
         {
             lookahead.wait = Wait::Until(until);
             return true;
-        }
-        // If each of many connections reads a key and then writes it, they would take turns, with a
-        // commit for each. Once their reads go through the log, no write has to wait.
-        if let Some(lookahead) = &mut self.lookahead
-            && mem::replace(&mut lookahead.wait, Wait::None) != Wait::None
-        {
-            lookahead.is_contended = !host.is_proxied() && lookahead.has_seen_writes();
-            if lookahead.has_reported_writes() {
-                self.pipeline.notify([Notice::Contended]);
-            }
         }
         false
     }

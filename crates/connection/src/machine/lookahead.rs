@@ -32,8 +32,6 @@ pub(super) struct Lookahead {
     /// The keys that leave the table once the core has the latest requests.
     ended: Vec<Place>,
     pub(super) wait: Wait,
-    /// Whether a read has waited for a queued write while `seen` had writes, and it still has.
-    pub(super) is_contended: bool,
 }
 
 /// Whether the current request is a read that waits for another connection's queued write.
@@ -41,7 +39,7 @@ pub(super) struct Lookahead {
 pub(super) enum Wait {
     None,
     Until(Instant),
-    /// The read has waited, and hasn't been considered since.
+    /// The read has waited, but isn't known to be held any longer.
     Interrupted,
 }
 
@@ -57,7 +55,6 @@ impl Lookahead {
             reported: VecDeque::new(),
             ended: Vec::new(),
             wait: Wait::None,
-            is_contended: false,
         }
     }
 
@@ -120,7 +117,6 @@ impl Lookahead {
         while let Some(place) = self.seen.pop_front_if(|place| next.is_none_or(|next| *place < *next)) {
             self.ended.push(place);
         }
-        self.is_contended &= !self.seen.is_empty();
     }
 
     /// Ends the reports of a write that has arrived, and those of the earlier writes, which failed.
@@ -142,7 +138,6 @@ impl Lookahead {
     /// Ends all writes, because they won't be submitted soon.
     pub(super) fn withdraw(&mut self) {
         self.ended.extend(self.seen.drain(..).chain(self.reported.drain(..).map(|(_, place)| place)));
-        self.is_contended = false;
     }
 
     /// Releases the reads that are waiting for the writes that have ended.

@@ -1,14 +1,15 @@
 //! Submits pipelined requests to the core.
 
-use std::time::Instant;
+use std::{mem, time::Instant};
 
 use bytes::Bytes;
+use pontoon_kv::Guard;
 use pontoon_replica::{Answer, Request};
 
 use super::{ConnectionMachine, Host, host::reply_protocol};
 use crate::{
     RequestTimer,
-    pipeline::Chaining,
+    pipeline::{Access, Chaining},
     protocol::{Cause, Notice},
 };
 
@@ -20,6 +21,7 @@ impl<S> ConnectionMachine<S> {
         host: &mut impl Host,
         now: Instant,
     ) {
+        let is_leading = mem::take(&mut self.is_leading);
         if let Some(refusal) = self.refusal() {
             return self.refuse(refusal, &timer, host);
         }
@@ -29,10 +31,12 @@ impl<S> ConnectionMachine<S> {
                 return self.pipeline.notify([Notice::Refused(Cause::Deferred, Bytes::new())]);
             }
             None
-        } else if self.lookahead.as_ref().is_some_and(|lookahead| lookahead.is_contended) {
-            self.pipeline.access_before_write(&request, || chaining(host))
+        } else if is_leading && self.pipeline.may_lead(&request) {
+            Some(Access::Guarded(Guard::Trial))
+        } else if self.is_contended(&request) && !host.is_proxied() {
+            Some(Access::LoggedRead)
         } else {
-            self.pipeline.access(&request, || chaining(host))
+            self.pipeline.access(&request, || self.chaining(host, now))
         };
         let Some(access) = access else {
             self.unsent = Some((request, timer));
@@ -67,15 +71,15 @@ impl<S> ConnectionMachine<S> {
             }
         }
     }
-}
 
-fn chaining(host: &mut impl Host) -> Chaining {
-    // The tracking of keys expects each write to be submitted only once.
-    if host.tracking().0.options().is_some() {
-        Chaining::Never
-    } else if host.has_batch() {
-        Chaining::BeginOrContinue
-    } else {
-        Chaining::Begin
+    pub(super) fn chaining(&self, host: &mut impl Host, now: Instant) -> Chaining {
+        // The tracking of keys expects each write to be submitted only once.
+        if host.tracking().0.options().is_some() || self.chains_from.is_some_and(|from| now < from) {
+            Chaining::Never
+        } else if host.has_batch() {
+            Chaining::BeginOrContinue
+        } else {
+            Chaining::Begin
+        }
     }
 }

@@ -10,6 +10,9 @@
 //! A read whose cost depends on the data, such as `HGETALL`, is logged as a [trial](Guard::Trial).
 //! A trial starts a **chain**, in which the following requests are executed only if the trial was.
 //! The core must receive a whole chain at once, so requests that arrive later wait for its answers.
+//! A read that [leads](Order::may_lead) a write starts a chain too, so that the write needn't wait.
+
+use std::time::Duration;
 
 use pontoon_kv::{
     Command, Guard,
@@ -22,6 +25,11 @@ use super::WRITE_VALUES_MAX;
 
 /// Requests of at least this many bytes are never chained, so a driver is free to delay them.
 pub const UNCHAINED_BYTES: u64 = 4 << 10;
+/// A read is logged for the sake of a write only if that is among this many requests behind it.
+pub const LOOKAHEAD_REQUESTS: usize = 32;
+/// A deferred read costs more round trips than one that was never logged, so a connection avoids
+/// trials for this long afterward.
+pub const TRIAL_BACKOFF: Duration = Duration::from_secs(10);
 /// A chain ends once its requests have this size. It must fit into one log entry.
 /// Tested by `server/tests/client_order.rs: a_chain_takes_only_small_requests`.
 const CHAIN_BYTES_MAX: u64 = 64 << 10;
@@ -103,24 +111,17 @@ impl Order {
             // stream of reads there.
             return (self.logged_reads == 0).then_some(Access::Read);
         }
-        logged_access(command, chaining)
+        if command.is_quick() {
+            return Some(Access::LoggedRead);
+        }
+        (fits_chain(command) && chaining() != Chaining::Never).then_some(Access::Guarded(Guard::Trial))
     }
 
-    /// Like [`access`](Order::access), but puts a read into the log if it can.
-    pub(crate) fn access_before_write(
-        &self,
-        request: &Request,
-        chaining: impl FnOnce() -> Chaining,
-    ) -> Option<Access> {
-        let chaining = chaining();
-        if let Request::Plain(command) = request
-            && command.is_read()
-            && self.chained == 0
-            && let Some(access) = logged_access(command, || chaining)
-        {
-            return (self.reads == 0).then_some(access);
-        }
-        self.access(request, || chaining)
+    /// Whether the request is a read that would stay out of the log, but could start a chain.
+    #[inline]
+    pub(crate) fn may_lead(&self, request: &Request) -> bool {
+        self.reads + self.writes + self.chained == 0
+            && matches!(request, Request::Plain(read) if read.is_read() && fits_chain(read))
     }
 
     /// Whether any read is in flight, in the log or outside it.
@@ -163,15 +164,8 @@ impl Order {
     }
 }
 
-/// Returns how a read can go through the log, if it can.
-fn logged_access(read: &Command, chaining: impl FnOnce() -> Chaining) -> Option<Access> {
-    if read.is_quick() {
-        return Some(Access::LoggedRead);
-    }
-    (fits_chain(read) && chaining() != Chaining::Never).then_some(Access::Guarded(Guard::Trial))
-}
-
-fn fits_chain(command: &Command) -> bool {
+/// Whether a command is small enough for a chain, and can run under a guard.
+pub(crate) fn fits_chain(command: &Command) -> bool {
     let is_bounded =
         if command.is_read() { command.is_triable() } else { command.values() <= WRITE_VALUES_MAX };
     is_bounded && command.bytes() < UNCHAINED_BYTES

@@ -36,6 +36,8 @@ pub(super) enum State {
 pub(super) struct Waiting {
     pub(super) bytes: u64,
     pub(super) values: usize,
+    /// Whether this is a read that the log defers if its reply is large.
+    pub(super) is_trial: bool,
     pub(super) access: Access,
     /// A copy of a request that may be postponed.
     pub(super) copy: Option<Box<Request>>,

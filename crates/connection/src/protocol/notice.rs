@@ -45,9 +45,6 @@ pub enum Notice {
     /// On an [unordered](super::Control::Unordered) link, the replies skip this many requests, or
     /// go back if the number is negative. They continue in order from there.
     Seek(i64),
-    /// A read has waited for another client's queued write, while [reported](super::QueueReport)
-    /// writes were waiting for the read. The proxy should number such reads for a while.
-    Contended,
 }
 
 /// The reason for [`Notice::Refused`].
@@ -210,7 +207,6 @@ impl From<Notice> for Reply {
             Notice::Invalidation(encoded) => ("invalidation", vec![Reply::Bytes(encoded)]),
             Notice::Redirect => ("redirect", Vec::new()),
             Notice::Seek(offset) => ("seek", vec![Reply::Integer(offset)]),
-            Notice::Contended => ("contended", Vec::new()),
             Notice::Killed => ("killed", Vec::new()),
             Notice::Evicted => ("evicted", Vec::new()),
         };
@@ -291,7 +287,6 @@ impl Notice {
             ("invalidation", [Bytes(encoded)]) => Notice::Invalidation(encoded.clone()),
             ("redirect", []) => Notice::Redirect,
             ("seek", [Integer(offset)]) => Notice::Seek(*offset),
-            ("contended", []) => Notice::Contended,
             ("killed", []) => Notice::Killed,
             ("evicted", []) => Notice::Evicted,
             _ => return None,

@@ -59,6 +59,10 @@ impl Host for TestHost {
         self.submitted.push(number);
     }
 
+    fn has_batch(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
     fn queued_writes(&self) -> Option<&Arc<QueuedWrites>> {
         self.queued_writes.as_ref()
     }

@@ -409,7 +409,6 @@ impl Lane {
             }
             Notice::Invalidation(push) if holds_replies => self.link.held_mut().invalidations.push(push),
             Notice::Invalidation(push) => client.pass_invalidation(push),
-            Notice::Contended => self.number_leading_reads(env.now),
             Notice::Redirect => client.on_redirect(),
             Notice::State(state) if holds_replies => self.on_state(state, client, env),
             Notice::Resolved(words) if first.is_some_and(|first| first.kind.blocks()) => {
@@ -685,11 +684,6 @@ impl Lane {
     /// Whether the lane's next write would wait for its reads, its shared write or a session.
     pub(super) fn queues_writes(&self) -> bool {
         self.link.is_ready() && self.barrier().is_none() && self.outbox.queues_writes()
-    }
-
-    /// See [`Outbox::number_leading_reads`].
-    pub(super) fn number_leading_reads(&mut self, now: Duration) {
-        self.outbox.number_leading_reads(now);
     }
 
     /// See [`Link::report_queue`].

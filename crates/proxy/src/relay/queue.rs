@@ -6,15 +6,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use pontoon_connection::LOOKAHEAD_REQUESTS;
 use pontoon_kv::Seq;
 
 use super::{
     request::{Kind, PendingRequest, Progress, Scope},
     words,
 };
-
-/// How many requests to scan for a later write when deciding whether to number a read.
-const LOOKAHEAD: usize = 32;
 
 /// Requests in the order of their arrival.
 ///
@@ -138,11 +136,11 @@ impl Queue {
 
     /// Returns the next request, unless it must wait for replies. `has_writes_in_flight` says
     /// whether the session has unanswered numbers, and `may_number` whether a read may get one.
-    /// If `may_lead`, a read gets one even if no write precedes it.
+    /// `may_lead` says whether it may get one even if no write precedes it.
     pub(super) fn next(
         &self,
         has_writes_in_flight: bool,
-        may_lead: bool,
+        may_lead: impl FnOnce() -> bool,
         may_number: impl FnOnce(&PendingRequest) -> bool,
     ) -> Option<(&PendingRequest, Dispatch)> {
         let request = self.requests.get(self.sent)?;
@@ -159,20 +157,33 @@ impl Queue {
         {
             return None;
         }
-        let may_be_logged = match request.kind {
-            Kind::TrialRead => matches!(request.scope, Scope::One),
-            kind => kind == Kind::QuickRead,
-        };
         let is_new_write = |later: &PendingRequest| later.kind.writes() && later.seq.is_none();
-        let is_between_writes = may_be_logged
+        let is_before_write = request.may_be_logged()
             && self.reads == 0
-            && (has_writes_in_flight || may_lead)
-            && may_number(request)
-            && self.requests.range(self.sent..).take(LOOKAHEAD).any(is_new_write);
-        if !(request.kind.writes() || request.seq.is_some() || is_between_writes) {
+            && match has_writes_in_flight {
+                true => self.upcoming().any(is_new_write),
+                false => self.leads_write() && may_lead(),
+            }
+            && may_number(request);
+        if !(request.kind.writes() || request.seq.is_some() || is_before_write) {
             return Some((request, Dispatch::Plain));
         }
         (self.reads == 0).then_some((request, Dispatch::Numbered))
+    }
+
+    /// The nearest requests behind the next one.
+    fn upcoming(&self) -> impl Iterator<Item = &PendingRequest> {
+        self.requests.range(self.sent + 1..).take(LOOKAHEAD_REQUESTS)
+    }
+
+    /// Whether a write is near, and would wait for nothing if the reads before it had numbers.
+    fn leads_write(&self) -> bool {
+        let is_passed = |later: &&PendingRequest| {
+            later.may_be_logged() || matches!(later.kind, Kind::Multi | Kind::Proxy)
+        };
+        self.upcoming().find(|later| !is_passed(later)).is_some_and(|later| {
+            matches!(later.kind, Kind::Write | Kind::NonBlockingPop) && !later.scope.fans_out()
+        })
     }
 
     /// Marks the next request as sent with sequence number `seq`. `began_at` is recorded only for

@@ -15,10 +15,6 @@ use super::{
 };
 use crate::Router;
 
-/// If this many writes are queued at once, reporting them costs more than logging the reads before
-/// them, so the client's next pipelines do that.
-const PIPELINE_WRITES_MIN: usize = 8;
-
 /// Has a [`Scan`] for as long as any of the client's requests are queued.
 #[derive(Debug, Default)]
 pub(super) struct QueuedWrites(Option<Box<Scan>>);
@@ -52,11 +48,7 @@ impl QueuedWrites {
             && lanes.iter().any(Lane::queues_writes);
         if are_queued {
             let scan = self.0.get_or_insert_with(|| Box::new(Scan::new(lanes, client)));
-            let writes = scan.advance(lanes, client);
-            if writes.len() >= PIPELINE_WRITES_MIN {
-                lanes.iter_mut().for_each(|lane| lane.number_leading_reads(env.now));
-            }
-            for write in writes {
+            for write in scan.advance(lanes, client) {
                 let owner = shard_of(&write, env.router);
                 if let Some(lane) = lanes.iter_mut().find(|lane| Some(lane.shard()) == owner)
                     && let Some(link) = lane.report(&QueueReport::Queued(write))

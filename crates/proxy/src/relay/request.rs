@@ -229,6 +229,14 @@ impl PendingRequest {
             && self.transaction.is_none()
     }
 
+    /// Whether this is a read that can run as a trial in the log.
+    pub(super) fn may_be_logged(&self) -> bool {
+        match self.kind {
+            Kind::TrialRead => matches!(self.scope, Scope::One),
+            kind => kind == Kind::QuickRead,
+        }
+    }
+
     /// Whether this is a pop that this shard should undo if the client never gets the reply.
     #[inline]
     pub(super) fn is_requeueable(&self, shard: &Shard) -> bool {

@@ -81,13 +81,19 @@ impl Replica {
     /// An append begins with the leader's own requests, so a logged read would overtake the
     /// forwarded writes that are waiting for it. Those of the read's keys get an earlier append.
     fn append_before(&mut self, request: &Request) {
-        let read = match request {
-            Request::LoggedRead(command) | Request::Guarded(Guard::Trial, command) => command,
-            Request::WithId(_, command) if command.is_read() && !request.is_once() => command,
+        let (read, eligible) = match request {
+            Request::LoggedRead(command) | Request::Guarded(Guard::Trial, command) => {
+                (command, Eligible::CallsAndWrites)
+            }
+            Request::WithId(_, command) if command.is_read() && !request.is_once() => {
+                (command, Eligible::CallsAndWrites)
+            }
+            // The start of the chain must wait for the rest, to share its entry.
+            Request::Guarded(Guard::Chained, command) if command.is_read() => (command, Eligible::Calls),
             _ => return,
         };
         if !self.new_server.has_left() && self.read_index.follows_forwarded_write(read, &self.raft) {
-            self.propose_now();
+            self.propose_now(eligible);
         }
     }
 
@@ -184,11 +190,11 @@ impl Replica {
     /// doesn't wait for its own disk, unless too many bytes are pending there.
     pub(super) fn propose(&mut self) {
         if !(self.leads() && self.append_in_flight()) {
-            self.propose_now();
+            self.propose_now(Eligible::CallsAndWrites);
         }
     }
 
-    fn propose_now(&mut self) {
+    fn propose_now(&mut self, wanted: Eligible) {
         let disk_is_behind = self.writes.disk().pending_bytes() > self.config.uncommitted_bytes_max;
         if self.leader().is_none() || self.leads() && disk_is_behind {
             return;
@@ -199,7 +205,7 @@ impl Replica {
         }
         self.propose_split_step();
         let before = self.last_index();
-        while !self.is_throttled() && self.propose_batch() {}
+        while !self.is_throttled() && self.propose_batch(wanted) {}
         self.append_expiry_slice(before);
     }
 
@@ -210,7 +216,7 @@ impl Replica {
     }
 
     /// Proposes one batch. Returns false if no request is left, or if raft-rs accepts none now.
-    fn propose_batch(&mut self) -> bool {
+    fn propose_batch(&mut self, wanted: Eligible) -> bool {
         let eligible = if self.apply_lag.is_stalled(self.now) {
             // Requests wait outside the log, where they can time out as not executed. Each member
             // decides this for its own clients, so a leader never holds back forwarded proposals.
@@ -219,7 +225,7 @@ impl Replica {
             // While a split holds writes, the state machine would only refuse them.
             Eligible::Calls
         } else {
-            Eligible::CallsAndWrites
+            wanted
         };
         let bootstrap_term =
             (self.leads() && self.members.cluster.id.is_none()).then_some(self.raft.raft.term);

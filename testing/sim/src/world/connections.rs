@@ -30,7 +30,7 @@ use pontoon_connection::{
     transaction::Transaction,
 };
 use pontoon_kv::{
-    Credentials, Database, Limits, Principal, SessionId,
+    Command, Credentials, Database, Guard, Limits, Principal, SessionId,
     acl::Users,
     registry::{FOR_SUBSCRIBERS, PING, PUBSUB, Spec, class},
 };
@@ -315,7 +315,11 @@ impl Connection {
     /// Passes the requests that have arrived to the machine.
     fn process_requests(&mut self, now: Instant, limits: &Limits) {
         let Connection { machine, host, .. } = self;
-        while machine.advance(host, now) {
+        loop {
+            machine.look_for_write(&mut self.input, host, now);
+            if !machine.advance(host, now) {
+                break;
+            }
             if let Some(words) = self.input.pop_front_if(|words| machine.admits(words)) {
                 if !machine.on_next_request(&words, host, now) {
                     continue;
@@ -464,6 +468,9 @@ impl World {
             {
                 connection.pop = Some(number);
             }
+            if is_leading_read(&request) {
+                self.counts.add("leading reads in the log", 1);
+            }
             for follower in connection.host.state.blocked.on_submit(request.command()) {
                 self.counts.add("workers woken to follow a push", 1);
                 follower.waker.wake();
@@ -492,4 +499,17 @@ impl World {
             Peer::Proxy => self.reply_to_proxy(id, None),
         }
     }
+}
+
+/// Whether a request is a quick read that is in the log only for the sake of a later write.
+fn is_leading_read(request: &Request) -> bool {
+    let is_first = match request {
+        Request::Guarded(guard, _) => *guard == Guard::Trial,
+        Request::WithId(id, _) => id.seq == id.ack,
+        _ => false,
+    };
+    is_first
+        && request
+            .command()
+            .is_some_and(|read| read.is_read() && read.is_quick() && *read != Command::barrier())
 }

@@ -3,7 +3,7 @@
 //! - A write is assigned a sequence number when it is first sent, and keeps it across retries. The
 //!   session executes sequence numbers in order and exactly once.
 //! - A write isn't sent until the reads before it are answered, so a retried read can't observe a
-//!   later write. A small read between writes is numbered instead.
+//!   later write. A small read before a write is numbered instead.
 //! - A write from a shared pipeline keeps its number in the shared session, and is retried alone.
 //!   Another client's write may have overtaken it there, in which case it gets a new number.
 //! - After a split, numbered requests may be back in the client's inbox, so the methods that change
@@ -126,12 +126,6 @@ impl Outbox {
         self.queue.has_reads_in_flight() || self.has_shared_write() || self.awaits_session()
     }
 
-    /// For a while, numbers the reads before a write even if no write precedes them, so that the
-    /// write isn't queued.
-    pub(super) fn number_leading_reads(&mut self, now: Duration) {
-        self.read_numbering.allow_leading(now);
-    }
-
     /// Sends the requests that needn't wait, and returns the session to the pool if it's idle.
     /// `began_at` tells when a request's first attempt counts as having begun.
     #[inline]
@@ -168,14 +162,16 @@ impl Outbox {
     ) -> bool {
         let context = client.context();
         let may_number = |read: &PendingRequest| self.read_numbering.allows(read, context, env.now);
-        let may_lead = self.read_numbering.allows_leading(env.now);
         // A refusal leaves the outcome of the requests behind it uncertain, so don't pipeline them.
         let may_pipeline = !env.router.shard(self.shard).is_blocked_by_long_write(env.now)
             && !self.session.has_shared_write();
         while link.takes_request(self.queue.sent())
             && (may_pipeline || self.queue.sent() == 0)
-            && let Some((request, dispatch)) =
-                self.queue.next(self.session.has_writes_in_flight(), may_lead, may_number)
+            && let Some((request, dispatch)) = self.queue.next(
+                self.session.has_writes_in_flight(),
+                || may_pipeline && self.may_lead(client, env),
+                may_number,
+            )
             && self.barrier.is_none_or(|barrier| barrier != Barrier::Requests && dispatch == Dispatch::Plain)
         {
             let mut envelope = Envelope { has_range: request.has_range(), ..Envelope::default() };
@@ -216,6 +212,16 @@ impl Outbox {
         }
         false
     }
+
+    /// Whether a read may get a number although no write precedes it. It must not wait for anything
+    /// that only writes need, and a local read is faster outside the log.
+    fn may_lead(&self, client: &Client, env: &Env) -> bool {
+        let shard = env.router.shard(self.shard);
+        self.barrier.is_none()
+            && self.session.is_at_hand(&shard.sessions)
+            && !shard.local_reads.is_enabled(client.context().database())
+            && self.read_numbering.allows_trials(client.context(), env.now)
+    }
 }
 
 // Retrying.
@@ -235,6 +241,9 @@ impl Outbox {
     ) {
         if link.close(now) {
             client.invalidate_cache();
+        }
+        if self.queue.first().is_some_and(|first| first.kind.only_reads() && first.seq.is_some()) {
+            self.read_numbering.back_off(now);
         }
         self.rewind(in_flight);
     }

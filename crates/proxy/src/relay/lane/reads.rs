@@ -1,6 +1,8 @@
-//! A lane's two optimizations for reads: numbering them between writes, and serving them locally.
+//! A lane's two optimizations for reads: numbering them before writes, and serving them locally.
 
 use std::time::Duration;
+
+use pontoon_connection::TRIAL_BACKOFF;
 
 use crate::{
     local_reads::{LocalReads, Position},
@@ -12,21 +14,14 @@ use crate::{
     },
 };
 
-/// After a deferred read, the lane numbers no trial reads for this long.
-const TRIAL_BACKOFF: Duration = Duration::from_secs(10);
-
-/// Once queued writes have been costly, the lane numbers the reads before a write for this long.
-const LEADING_TIME: Duration = Duration::from_secs(10);
-
-/// Decides whether a read between writes may get a sequence number, so that the later writes
-/// needn't wait for it. The lane backs off after the shard has deferred such a read.
+/// Decides whether a read before a write may get a sequence number, so that the write needn't wait
+/// for it. The lane backs off after such a read was deferred or has failed.
 #[derive(Debug, Default)]
 pub(super) struct ReadNumbering {
-    /// No trial read gets a number before this time.
+    /// No trial read and no leading read gets a number before this time.
     trial_reads_from: Duration,
     /// No quick read before this position gets a number, because one in its pipeline was deferred.
     quick_reads_from: u64,
-    leading_reads_until: Duration,
 }
 
 /// Chooses between local and linearizable reads, and tells the router when a linearizable read
@@ -49,22 +44,23 @@ impl ReadNumbering {
         // If a read is deferred, the lane may need another link.
         match read.kind {
             Kind::QuickRead => self.quick_reads_from <= read.position && !context.has_redirect(),
-            _ => self.trial_reads_from <= now && !context.is_bound_to_server() && !context.has_cache(),
+            _ => self.allows_trials(context, now),
         }
     }
 
-    /// Whether a read should get a number even if it's only before a write, not between two.
-    pub(super) fn allows_leading(&self, now: Duration) -> bool {
-        now < self.leading_reads_until
+    /// Whether a read may get a number although it isn't quick, or although no write precedes it.
+    pub(super) fn allows_trials(&self, context: &Context, now: Duration) -> bool {
+        self.trial_reads_from <= now && !context.is_bound_to_server() && !context.has_cache()
     }
 
-    pub(super) fn allow_leading(&mut self, now: Duration) {
-        self.leading_reads_until = now + LEADING_TIME;
+    /// Records that a numbered read has got no reply. Without a number, it might have.
+    pub(super) fn back_off(&mut self, now: Duration) {
+        self.trial_reads_from = now + TRIAL_BACKOFF;
     }
 
     /// Records that the shard has deferred `read`, whose pipeline ends before `pipeline_end`.
     pub(super) fn on_deferred(&mut self, read: &PendingRequest, pipeline_end: u64, now: Duration) {
-        self.trial_reads_from = now + TRIAL_BACKOFF;
+        self.back_off(now);
         if read.kind == Kind::QuickRead {
             self.quick_reads_from = pipeline_end;
         }

@@ -14,7 +14,7 @@ use crate::{
     journal::Journal,
     relay::request::PendingRequest,
     router::Shard,
-    sessions::{Claim, Need, PooledSession, RelayId, Ticket},
+    sessions::{Claim, Need, PooledSession, RelayId, Sessions, Ticket},
 };
 
 #[derive(Debug, Default)]
@@ -54,6 +54,14 @@ impl Session {
 
     pub(super) fn has_shared_write(&self) -> bool {
         matches!(self, Session::Shared(_, Fate::Pending))
+    }
+
+    /// Whether a request would get its number without waiting, unless writes are in flight.
+    pub(super) fn is_at_hand(&self, pool: &Sessions) -> bool {
+        match self {
+            Session::None => pool.has_idle(),
+            session => matches!(session, Session::InUse(_)),
+        }
     }
 
     /// Whether a server may still execute a write of this session.

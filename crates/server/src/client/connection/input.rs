@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use pontoon_connection::protocol::ENVELOPE_WORDS_MAX;
+use pontoon_connection::{Upcoming, protocol::ENVELOPE_WORDS_MAX};
 use pontoon_kv::{Limits, limits::COMMAND_PARTS_MAX};
 use pontoon_net::Stream;
 use pontoon_resp::{Parsed, ProtocolError, RequestLimits, RequestParser};
@@ -203,6 +203,18 @@ impl Input {
     pub(crate) fn bytes(&self) -> usize {
         let held = self.held_bytes + self.held.len() * HELD_OVERHEAD_BYTES;
         self.buffer.capacity() + self.parser.bytes() + held
+    }
+}
+
+impl Upcoming for Input {
+    fn words(&mut self, skipped: usize) -> Option<&[Bytes]> {
+        if self.is_empty() {
+            return None;
+        }
+        match self.peek(skipped)? {
+            Ok(Some((Parsed::Request(words), _))) => Some(words),
+            _ => None,
+        }
     }
 }
 

@@ -55,6 +55,7 @@ impl Connection<'_> {
             // The time slice may have begun before the request was sent, so a timeout that counted
             // from then could pass too early.
             let time = if self.machine.has_task() { Instant::now() } else { now };
+            self.machine.look_for_write(&mut self.input, &mut self.host, time.into_std());
             let is_ready = self.machine.advance(&mut self.host, time.into_std());
             self.on_login();
             if !is_ready || self.host.large_write.is_some() || self.host.delay.is_some() {
