@@ -337,7 +337,7 @@ impl WaitForData {
             let wait = self.timeout().unwrap_or_default().min(WAIT_AFTER_LOOK);
             self.end = self.end.map(|end| end.max(wakeup.now + wait));
         }
-        match self.claim(wakeup.now) {
+        match self.withdrawal(wakeup).or_else(|| self.claim(wakeup.now)) {
             Some(claim) => self.submit(claim, State::Claims, wakeup),
             None => self.end_look(State::Idle, wakeup),
         }
@@ -347,6 +347,18 @@ impl WaitForData {
         let claimed = self.claims.keys().cloned().collect();
         let attempt = self.call.sources[at].attempt_in_turn(self.waiter(), ahead, claimed);
         self.submit(attempt, State::Attempts(at), wakeup)
+    }
+
+    /// Returns a command that ends the claim of a client that has left. That claim would hold back
+    /// an element, and look like a rival on another server, for whose sake nobody follows pushes.
+    fn withdrawal(&self, wakeup: &Wakeup<'_>) -> Option<Command> {
+        if wakeup.is_closing {
+            return None;
+        }
+        self.call.sources.iter().filter_map(|source| source.queue.as_ref()).find_map(|queue| {
+            let client = self.client().take_abandoned_claim(queue, wakeup.now)?;
+            Some(Command::claim(queue.clone(), Waiter { node: self.node, client }, 0))
+        })
     }
 
     /// Records an unsuccessful look. Returns a claim if other clients keep taking the data first.
@@ -383,7 +395,11 @@ impl WaitForData {
         let miss =
             if is_unreadable { Some(Miss::SourceFailed(CommandError::WRONG_TYPE)) } else { Miss::of(&reply) };
         match miss {
-            None => return end(reply),
+            None => {
+                // The attempt has ended the client's claims.
+                self.claims.clear();
+                return end(reply);
+            }
             Some(Miss::SourceFailed(error)) if self.is_first || source.is_group => {
                 return end(error.into());
             }
@@ -432,10 +448,15 @@ impl WaitForData {
 }
 
 impl Drop for WaitForData {
-    /// The next client of the queue may not know when data is due, so it must look.
     fn drop(&mut self) {
-        if let (Some(client), Some(_)) = (&self.client, self.due) {
+        let Some(client) = &self.client else { return };
+        // The next client of the queue may not know when data is due, so it must look.
+        if self.due.is_some() {
             client.stop_idling();
+        }
+        for (queue, at) in mem::take(&mut self.claims) {
+            let latest = at + CLAIM_TIME_MAX;
+            client.abandon_claim(queue, self.end.map_or(latest, |end| end.min(latest)));
         }
     }
 }

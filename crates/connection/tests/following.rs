@@ -3,8 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pontoon_connection::notify::BlockedClients;
-use pontoon_kv::{Command, Database, Refusal, blocking::Miss};
+use pontoon_connection::notify::{BlockedClients, Notifier};
+use pontoon_kv::{
+    Command, Database, Index, NodeId, Observer, Refusal,
+    blocking::{Miss, Waiter},
+};
 use pontoon_replica::{Answer, NotExecuted, Request};
 use pontoon_resp::Reply;
 
@@ -160,5 +163,41 @@ fn a_refusal_of_the_push_and_its_follower_does_not_end_the_wait() {
         client.answer(Answer::Reply(Reply::Array(vec![Reply::Integer(0)])));
         assert_eq!(client.read(), "");
         assert!(client.machine.is_blocked());
+    }
+}
+
+#[test]
+fn the_next_client_withdraws_the_claim_of_one_that_has_left() {
+    let no_elements = || Answer::Reply(Reply::Array(vec![Reply::Integer(0)]));
+    let words = POP.split(' ').map(Bytes::from).collect::<Vec<_>>();
+    let call = Command::parse(Database::FIRST, &words).unwrap().blocking_call().unwrap().unwrap();
+    let queue = call.sources[0].queue.clone().unwrap();
+    let claim =
+        |ms| Some(Request::Plain(Command::claim(queue.clone(), Waiter { node: NodeId(1), client: 0 }, ms)));
+    for is_waiting in [true, false] {
+        let notifier = Notifier::default();
+        let server = Server(notifier.blocked.clone());
+        let mut first = server.block(POP);
+        let waiting = is_waiting.then(|| server.block(POP));
+        for index in 1..=3 {
+            notifier.on_entries(
+                Index(index),
+                &vec![(call.sources[0].store_keys[0].clone(), None)],
+                Vec::new(),
+            );
+            first.run();
+            first.answer(no_elements());
+        }
+        assert_eq!(first.host.request, claim(10_000));
+        first.answer(Answer::Reply(Reply::Ok));
+        drop(first);
+
+        let mut next = waiting.unwrap_or_else(|| server.start(POP));
+        next.run();
+        while next.host.request != claim(0) {
+            assert!(!next.host.submitted.is_empty(), "the claim stays");
+            next.answer(no_elements());
+        }
+        drop(server.block(POP));
     }
 }

@@ -181,6 +181,10 @@ fn work(world: &mut World, push: &str, take: &str) -> Vec<u64> {
         }
     }
     assert_eq!(delays.len(), 300);
+    for worker in workers {
+        world.close_manual_client(worker);
+    }
+    world.run_for(3 * TRIP_US).unwrap();
     delays
 }
 
@@ -192,17 +196,28 @@ fn busy_list_workers_do_not_wait_for_each_other() {
     });
 }
 
+/// Creates a consumer group, and lets this many generations of consumers [`work`] in turn. Returns
+/// the delays of the last one.
+fn consume(world: &mut World, generations: usize) -> Vec<u64> {
+    let key = world.now();
+    exchange(world, &[&format!("XGROUP CREATE {key} g $ MKSTREAM")]);
+    let add = format!("XADD {key} * at #");
+    let take = format!("XREADGROUP GROUP g # COUNT 1 BLOCK 0 STREAMS {key} >");
+    for _ in 1..generations {
+        work(world, &add, &take);
+    }
+    work(world, &add, &take)
+}
+
 #[test]
 fn busy_consumers_of_a_group_do_not_wait_for_each_other() {
-    check_trips([1, 2], |world| {
-        let key = world.now();
-        exchange(world, &[&format!("XGROUP CREATE {key} g $ MKSTREAM")]);
-        work(
-            world,
-            &format!("XADD {key} * at #"),
-            &format!("XREADGROUP GROUP g # COUNT 1 BLOCK 0 STREAMS {key} >"),
-        )
-    });
+    check_trips([1, 2], |world| consume(world, 1));
+}
+
+/// Each call writes to the stream and wakes the first consumer, which therefore claims the queue.
+#[test]
+fn consumers_that_have_left_do_not_slow_down_their_successors() {
+    check_trips([1, 2], |world| consume(world, 2));
 }
 
 #[test]

@@ -21,6 +21,7 @@ use std::{
         atomic::{AtomicUsize, Ordering},
     },
     task::Waker,
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -41,6 +42,9 @@ const AHEAD_MAX: usize = 1024;
 /// pass the turn on when they leave.
 const SEARCHED_MAX: usize = 16;
 
+/// Maximum number of abandoned claims that wait to be withdrawn. Any others just expire.
+const ABANDONED_CLAIMS_MAX: usize = 1024;
+
 /// A server's table of clients that are waiting in a blocking command.
 #[derive(Debug, Default)]
 pub struct BlockedClients {
@@ -58,6 +62,8 @@ struct State {
     looking: BTreeSet<Number>,
     next: Number,
     pushes: Pushes,
+    /// For each queue name, a client that has left with a claim in the log, and that claim's end.
+    abandoned_claims: BTreeMap<Bytes, (Number, Instant)>,
 }
 
 /// Identifies a client. Later clients have higher numbers.
@@ -288,6 +294,23 @@ impl BlockedClient {
     /// Name of the queue in which a write has given this client a turn since the last call.
     pub(crate) fn take_woken_in(&self) -> Option<Bytes> {
         self.blocked.state.lock().client(self.number).woken_in.take()
+    }
+
+    /// Records that this client is leaving with a claim that lasts until `end`. It can't wait for a
+    /// commit any more, so the queue's next client withdraws the claim.
+    pub(crate) fn abandon_claim(&self, queue: Bytes, end: Instant) {
+        let mut state = self.blocked.state.lock();
+        if state.abandoned_claims.len() == ABANDONED_CLAIMS_MAX {
+            state.abandoned_claims.pop_first();
+        }
+        state.abandoned_claims.insert(queue, (self.number, end));
+        state.set_idle(self.number, false);
+    }
+
+    /// Returns the number of a departed client whose claim on this queue the caller must withdraw.
+    pub(crate) fn take_abandoned_claim(&self, queue: &Bytes, now: Instant) -> Option<u64> {
+        let (number, end) = self.blocked.state.lock().abandoned_claims.remove(queue)?;
+        (now < end).then_some(number)
     }
 
     /// Makes more clients check for data: those that wait for the same source, up to one client per

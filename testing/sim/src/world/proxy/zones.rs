@@ -44,6 +44,11 @@ impl World {
         self.send_to_proxy(client, &words(request));
     }
 
+    /// Closes the connection of a manual client.
+    pub fn close_manual_client(&mut self, client: usize) {
+        self.close_at_proxy(client);
+    }
+
     /// Whether the proxy has closed the connection of a manual client.
     pub fn is_disconnected(&mut self, client: usize) -> bool {
         self.proxy().disconnected_clients.contains(&client)
