@@ -20,7 +20,7 @@ const POLL_US: u64 = 500;
 /// Checks the durations that `measure` returns: with the proxy in the leader's zone, and after
 /// leadership has left that zone.
 #[track_caller]
-fn check_trips(limits: [u32; 2], mut measure: impl FnMut(&mut World) -> Vec<u64>) {
+fn check_trips(limit: u32, mut measure: impl FnMut(&mut World) -> Vec<u64>) {
     let setup =
         Setup { sync_us: (20, 200), scheduling_us_max: 100, steady_proxy_links: true, ..Setup::new(1, 3) };
     let mut world = World::new(setup, Trace::Off);
@@ -35,8 +35,8 @@ fn check_trips(limits: [u32; 2], mut measure: impl FnMut(&mut World) -> Vec<u64>
         durations.sort_unstable();
         durations[durations.len() / 2] as f64 / TRIP_US as f64
     });
-    let is_met = |(trips, limit): (&f64, u32)| (1.0..=f64::from(limit) + TOLERANCE).contains(trips);
-    assert!(trips.iter().zip(limits).all(is_met), "{trips:?} round trips instead of {limits:?}");
+    let is_met = |trips: &f64| (1.0..=f64::from(limit) + TOLERANCE).contains(trips);
+    assert!(trips.iter().all(is_met), "{trips:?} round trips instead of {limit}");
 }
 
 fn await_reply(world: &mut World, client: usize) -> Reply {
@@ -71,23 +71,21 @@ fn repeat(world: &mut World, requests: &[&str]) -> Vec<u64> {
 
 #[test]
 fn single_requests_take_only_the_round_trips_that_raft_needs() {
-    check_trips([1, 1], |world| repeat(world, &["HELLO 3", "GET k"]));
-    check_trips([1, 2], |world| repeat(world, &["SET k v"]));
-    check_trips([1, 2], |world| repeat(world, &["MULTI", "INCR n", "HGETALL h", "INCR n", "EXEC"]));
+    check_trips(1, |world| repeat(world, &["HELLO 3", "GET k"]));
+    check_trips(1, |world| repeat(world, &["SET k v"]));
+    check_trips(1, |world| repeat(world, &["MULTI", "INCR n", "HGETALL h", "INCR n", "EXEC"]));
 }
 
 #[test]
 fn a_mixed_pipeline_takes_as_long_as_one_write() {
-    check_trips([1, 2], |world| repeat(world, &["SET k 1", "GET k", "SET k 2", "ZRANGE z 0 9"].repeat(5)));
-    check_trips([1, 2], |world| repeat(world, &["HGETALL h", "EXPIRE h 60"].repeat(10)));
-    check_trips([1, 2], |world| {
-        repeat(world, &[&["GET k", "DEL k"][..], &["GET k"; 17], &["DEL k"]].concat())
-    });
+    check_trips(1, |world| repeat(world, &["SET k 1", "GET k", "SET k 2", "ZRANGE z 0 9"].repeat(5)));
+    check_trips(1, |world| repeat(world, &["HGETALL h", "EXPIRE h 60"].repeat(10)));
+    check_trips(1, |world| repeat(world, &[&["GET k", "DEL k"][..], &["GET k"; 17], &["DEL k"]].concat()));
     let requests = ["HSET h f v", "HGETALL h", "INCR n", "GET n", "MGET n m", "SADD s x", "SMEMBERS s"];
     for seed in 0..5 {
         let mut rng = Rng::new(seed);
         let pipeline: Vec<_> = (0..20).map(|_| *rng.pick(&requests)).collect();
-        check_trips([1, 2], |world| repeat(world, &pipeline));
+        check_trips(1, |world| repeat(world, &pipeline));
     }
 }
 
@@ -96,7 +94,7 @@ fn a_deferred_read_sees_no_later_write() {
     let value = "v".repeat(40_000);
     let set = format!("SET k {value}");
     let expected = [Reply::Ok, Reply::Array(vec![Reply::Bytes(value.into())]), Reply::Integer(1)];
-    check_trips([3, 5], |world| {
+    check_trips(3, |world| {
         let sample = |world: &mut World| assert!(exchange(world, &[&set, "MGET k", "DEL k"]) == expected);
         (0..11).map(|_| timed(world, sample)).collect()
     });
@@ -104,12 +102,12 @@ fn a_deferred_read_sees_no_later_write() {
 
 #[test]
 fn a_thousand_writes_share_their_round_trips() {
-    check_trips([1, 2], |world| repeat(world, &["SET k v"; 1000]));
+    check_trips(1, |world| repeat(world, &["SET k v"; 1000]));
 }
 
 #[test]
 fn concurrent_reads_barely_wait_for_their_round() {
-    check_trips([1, 1], |world| {
+    check_trips(1, |world| {
         let clients: Vec<_> = (0..64).map(|_| world.add_manual_client()).collect();
         let (mut sent_at, mut durations) = ([None; 64], Vec::new());
         for turn in 0..2000 {
@@ -130,7 +128,7 @@ fn concurrent_reads_barely_wait_for_their_round() {
 
 #[test]
 fn popping_an_available_element_takes_one_write() {
-    check_trips([1, 2], |world| {
+    check_trips(1, |world| {
         exchange(world, &["RPUSH jobs job"; 11]);
         repeat(world, &["BLPOP jobs 0"])
     });
@@ -145,7 +143,7 @@ fn a_push_and_its_waiters_pop_share_their_round_trips() {
         world.send_request_of(producer, "RPUSH jobs job");
         timed(world, |world| await_reply(world, worker))
     };
-    check_trips([1, 2], |world| (0..11).map(|_| sample(world)).collect());
+    check_trips(1, |world| (0..11).map(|_| sample(world)).collect());
 }
 
 /// Sends 100 jobs a second to 100 workers, and returns the delay of each. A job is the time of its
@@ -190,7 +188,7 @@ fn work(world: &mut World, push: &str, take: &str) -> Vec<u64> {
 
 #[test]
 fn busy_list_workers_do_not_wait_for_each_other() {
-    check_trips([1, 2], |world| {
+    check_trips(1, |world| {
         let key = world.now();
         work(world, &format!("RPUSH {key} #"), &format!("BLPOP {key} 0"))
     });
@@ -211,13 +209,13 @@ fn consume(world: &mut World, generations: usize) -> Vec<u64> {
 
 #[test]
 fn busy_consumers_of_a_group_do_not_wait_for_each_other() {
-    check_trips([1, 2], |world| consume(world, 1));
+    check_trips(1, |world| consume(world, 1));
 }
 
 /// Each call writes to the stream and wakes the first consumer, which therefore claims the queue.
 #[test]
 fn consumers_that_have_left_do_not_slow_down_their_successors() {
-    check_trips([1, 2], |world| consume(world, 2));
+    check_trips(1, |world| consume(world, 2));
 }
 
 #[test]
