@@ -73,8 +73,6 @@ impl<S> ConnectionMachine<S> {
             return self.refuse(refusal, &running.timer, host);
         }
         let is_held = running.task.request.as_ref().is_some_and(|first| self.holds(first, host, now));
-        // The end of a wait may have added a notice.
-        self.pipeline.encode(host.output());
         if is_held || !self.pipeline.is_empty() {
             self.task = Some(running);
             return;
