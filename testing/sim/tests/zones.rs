@@ -182,7 +182,8 @@ fn work(world: &mut World, push: &str, take: &str) -> Vec<u64> {
     for worker in workers {
         world.close_manual_client(worker);
     }
-    world.run_for(3 * TRIP_US).unwrap();
+    // A simulated server may take 3 s to notice that a link has closed.
+    world.run_for(4 * SECOND).unwrap();
     delays
 }
 
