@@ -25,6 +25,39 @@ const CPU_SHARE_DIVISOR: u32 = 200;
 
 thread_local! {
     static WAITS: Cell<Waits> = const { Cell::new(Waits { count: 0, time: Duration::ZERO }) };
+    static SLEEPS: Cell<Sleeps> = const { Cell::new(Sleeps::NoOperation) };
+}
+
+/// What a thread knows about how often it has slept.
+///
+/// Asking the kernel takes longer than finding that a key doesn't exist. An operation sleeps for
+/// little else than the disk, so all of its reads share a count until one of them is slow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Sleeps {
+    /// The thread may have slept for any reason since its last read.
+    NoOperation,
+    /// The running operation hasn't read yet.
+    Unknown,
+    /// The count at the running operation's last check, if the platform tells.
+    Known(Option<i64>),
+}
+
+impl Sleeps {
+    /// Returns the count from which the calling thread's next read is judged.
+    fn before_read() -> Option<i64> {
+        match SLEEPS.get() {
+            Sleeps::Known(count) => count,
+            Sleeps::NoOperation | Sleeps::Unknown => Sleeps::check(),
+        }
+    }
+
+    fn check() -> Option<i64> {
+        let count = thread_sleeps();
+        if SLEEPS.get() != Sleeps::NoOperation {
+            SLEEPS.set(Sleeps::Known(count));
+        }
+        count
+    }
 }
 
 /// The slow reads that one thread has waited for.
@@ -112,7 +145,7 @@ impl ReadTimer<'_> {
     }
 
     fn has_slept(&mut self) -> bool {
-        let before = mem::replace(&mut self.sleeps, thread_sleeps());
+        let before = mem::replace(&mut self.sleeps, Sleeps::check());
         before.is_none() || before != self.sleeps
     }
 }
@@ -142,7 +175,9 @@ impl DiskWatch {
             waited: Duration::ZERO,
         };
         self.operations.lock().insert(thread, watched);
+        SLEEPS.set(Sleeps::Unknown);
         let outcome = operation();
+        SLEEPS.set(Sleeps::NoOperation);
         self.operations.lock().remove(&thread);
         outcome
     }
@@ -175,7 +210,7 @@ impl DiskWatch {
 
     /// Starts timing a series of reads, such as the steps of a scan.
     pub(crate) fn timer(&self) -> ReadTimer<'_> {
-        ReadTimer { disk: Some(self), sleeps: thread_sleeps() }
+        ReadTimer { disk: Some(self), sleeps: Sleeps::before_read() }
     }
 
     /// Runs concurrent [reads](Self::read), some of them on other threads. If any read is slow
@@ -185,6 +220,10 @@ impl DiskWatch {
         let waits_before = WAITS.get();
         let slow_reads_before = self.slow_reads();
         reads();
+        // Waiting for the other threads was a sleep, too.
+        if SLEEPS.get() != Sleeps::NoOperation {
+            SLEEPS.set(Sleeps::Unknown);
+        }
         if self.slow_reads() != slow_reads_before {
             WAITS.set(waits_before.and_one(started.elapsed()));
         }
@@ -243,21 +282,37 @@ mod tests {
 
     const MOMENT: Duration = Duration::from_millis(20);
 
+    #[cfg(target_os = "linux")]
+    fn compute() {
+        let started = Instant::now();
+        while started.elapsed() < 2 * SLOW_READ {}
+    }
+
     /// Regression test: CPU contention used to be mistaken for a slow disk, which triggered
     /// reading ahead.
     #[cfg(target_os = "linux")]
     #[test]
     fn only_a_read_that_sleeps_counts_as_slow() {
         let disk = DiskWatch::default();
-        let compute = || {
-            let started = Instant::now();
-            while started.elapsed() < 2 * SLOW_READ {}
-        };
         (0..100).for_each(|_| disk.read(compute));
         // A page fault can make any code sleep.
         let computing = disk.slow_reads();
         assert!(computing < 50, "{computing} of 100");
         disk.read(|| thread::sleep(MOMENT));
+        assert_eq!(disk.slow_reads(), computing + 1);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_sleep_between_operations_makes_no_read_slow() {
+        let disk = DiskWatch::default();
+        for _ in 0..100 {
+            thread::sleep(SLOW_READ);
+            disk.run(|| [disk.read(compute), disk.read(compute)]);
+        }
+        let computing = disk.slow_reads();
+        assert!(computing < 50, "{computing} of 200");
+        disk.run(|| [disk.read(|| ()), disk.read(|| thread::sleep(MOMENT))]);
         assert_eq!(disk.slow_reads(), computing + 1);
     }
 
