@@ -45,7 +45,7 @@ int luai_refused (lua_State *L);
 #define luai_surcharge(n) { if (luai_strict) luai_work(n); }
 #define luai_overbudget(L) (luai_worked > 10000 && luai_strict && luai_refused(L))
 #define luai_findmode(s,c) (luai_strict ? memchr(s, c, strnlen(s, 64)) : strchr(s, c))
-extern __thread size_t luai_rewrites;
+extern __thread size_t luai_rewrites, luai_relinks;
 ";
 
 /// Functions that are added to Lua. `src/engine/c.rs` documents those that Rust calls.
@@ -68,10 +68,12 @@ int luai_refused (lua_State *L) {
 
 /// Finds the constant blocks: strings, prototypes with their arrays, and Lua closures, which only
 /// `setfenv` could change. After a full collection, no object is black or dead, so neither a write
-/// barrier nor a string lookup recolors one. That leaves the places that count in `luai_rewrites`.
+/// barrier nor a string lookup recolors one. That leaves the places that count in `luai_rewrites`,
+/// and those that count in `luai_relinks`, which change only the first word of a block.
 const CONSTANTS: &str = "
-__thread size_t luai_rewrites = 0;
+__thread size_t luai_rewrites = 0, luai_relinks = 0;
 size_t lua_rewrites (void) { return luai_rewrites; }
+size_t lua_relinks (void) { return luai_relinks; }
 void lua_constants (lua_State *L, void (*visit) (void *, const void *, size_t), void *data) {
   global_State *g = G(L);
   GCObject *o;
@@ -184,7 +186,7 @@ const INSERTIONS: &[(&str, &str, usize, &str)] = &[
     // Everything that marks, relinks or frees constant blocks.
     ("lgc.c", "static l_mem singlestep (lua_State *L) {", 1, "luai_rewrites++;"),
     ("lgc.c", "void luaC_freeall (lua_State *L) {", 1, "luai_rewrites++;"),
-    ("lstring.c", "void luaS_resize (lua_State *L, int newsize) {", 1, "luai_rewrites++;"),
+    ("lstring.c", "void luaS_resize (lua_State *L, int newsize) {", 1, "luai_relinks++;"),
     // Errors that are returned.
     ("lapi.c", "more = luaH_next(L, hvalue(t), L->top - 1);", 1, "if (more < 0) return more;"),
     ("ldo.c", "#include \"lzio.h\"", 1, SET_ERROR),

@@ -74,15 +74,17 @@ unsafe extern "C-unwind" {
     /// Turns the charges of feature level 2 on or off for this thread.
     pub(super) safe fn lua_setstrict(strict: c_int);
     /// Calls `visit` with the address and size of each block that stays constant for as long as
-    /// [`lua_rewrites`] does. An empty array has the size 0.
+    /// [`lua_rewrites`] and [`lua_relinks`] do. An empty array has the size 0.
     pub(super) fn lua_constants(
         state: *mut lua_State,
         visit: unsafe extern "C" fn(*mut c_void, *const u8, usize),
         data: *mut c_void,
     );
-    /// Returns how often this thread has run the collector, resized a string table or closed a
-    /// state.
+    /// Returns how often this thread has run the collector or closed a state.
     pub(super) safe fn lua_rewrites() -> usize;
+    /// Returns how often this thread has resized a string table, which changes the first word of
+    /// each string.
+    pub(super) safe fn lua_relinks() -> usize;
     /// Pushes nil as the error that aborts a script. If the stack is full, this uses one of the
     /// slots that Lua keeps for raising errors.
     pub(super) fn lua_pushabort(state: *mut lua_State);

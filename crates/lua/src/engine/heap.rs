@@ -45,6 +45,8 @@ const BLOCK_ALIGNMENT: usize = 16;
 /// The unit in which an image is restored. Larger chunks take less time to check, but more of them
 /// contain a variable block.
 const CHUNK_BYTES: usize = 256;
+/// Size of a *link*: the first word of a block, with which Lua chains its objects.
+const LINK_BYTES: usize = size_of::<usize>();
 
 /// Identifies an image among all that a heap has ever saved.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,6 +64,8 @@ pub(crate) struct Image {
     free: [usize; CLASSES],
     /// For each chunk, whether it consists entirely of constant and free blocks.
     is_stable: Vec<bool>,
+    /// The offsets of the constant blocks that begin in a stable chunk, in ascending order.
+    links: Vec<u32>,
 }
 
 /// Allocates the memory blocks of one interpreter. [`Run`](super::run::Run) counts their bytes and
@@ -82,6 +86,9 @@ pub(crate) struct Heap {
     residents: Box<[Cell<ImageId>]>,
     /// Length of the image that was restored last.
     image_end: Cell<usize>,
+    last_restored: Cell<ImageId>,
+    /// Whether the links in resident chunks of the image that was restored last are out of date.
+    has_stale_links: Cell<bool>,
     last_saved: Cell<ImageId>,
     /// Bytes that were copied for the image that was restored last.
     #[cfg(test)]
@@ -122,6 +129,8 @@ impl Heap {
             large_bytes: Cell::new(0),
             residents: vec![Cell::new(NO_IMAGE); IMAGE_BYTES_MAX / CHUNK_BYTES].into(),
             image_end: Cell::new(0),
+            last_restored: Cell::new(NO_IMAGE),
+            has_stale_links: Cell::new(false),
             last_saved: Cell::new(NO_IMAGE),
             #[cfg(test)]
             restored_bytes: Cell::new(0),
@@ -168,18 +177,27 @@ impl Heap {
     }
 
     /// Copies all blocks. Returns `None` if they are too large. `constants` lists distinct blocks
-    /// that are never written to or freed without a call of [`Heap::invalidate_constants`].
+    /// that are never written to or freed without a call of [`Heap::invalidate_constants`] or
+    /// [`Heap::invalidate_links`].
     pub(crate) fn save(&self, constants: impl FnOnce() -> Vec<Block>) -> Option<Image> {
         if self.has_large_blocks() || self.end.get() > IMAGE_BYTES_MAX {
             return None;
         }
         self.last_saved.set(ImageId(self.last_saved.get().0 + 1));
+        let constants = constants();
+        let is_stable = self.stable_chunks(&constants);
+        let blocks = constants.iter().filter(|(_, bytes)| *bytes > 0);
+        let offsets = blocks.map(|(block, _)| (block.addr() - self.range.addr()) as u32);
+        let mut links = Vec::from_iter(offsets.filter(|offset| is_stable[*offset as usize / CHUNK_BYTES]));
+        links.sort_unstable();
+        links.shrink_to_fit();
         Some(Image {
             id: self.last_saved.get(),
             // SAFETY: nothing writes to the range now.
             bytes: unsafe { self.contents() }.into(),
             free: std::array::from_fn(|class| self.free[class].get()),
-            is_stable: self.stable_chunks(&constants()),
+            is_stable,
+            links,
         })
     }
 
@@ -191,6 +209,13 @@ impl Heap {
     /// constants of the previous image have changed, they were invalidated.
     pub(crate) unsafe fn restore(&self, image: &Image) {
         assert!(!self.has_large_blocks(), "large blocks are freed one by one");
+        let is_repeated = self.last_restored.replace(image.id) == image.id;
+        match (self.has_stale_links.take(), is_repeated) {
+            // SAFETY: the caller guarantees that the range is unused.
+            (true, true) => unsafe { self.copy_links(image) },
+            (true, false) => self.invalidate_constants(),
+            (false, _) => {}
+        }
         let end = self.end.replace(image.bytes.len());
         self.invalidate(self.image_end.replace(image.bytes.len())..end);
         self.free.iter().zip(image.free).for_each(|(first, saved)| first.set(saved));
@@ -208,6 +233,11 @@ impl Heap {
     /// Notes that the constant blocks of the current image may have changed.
     pub(crate) fn invalidate_constants(&self) {
         self.invalidate(0..self.image_end.get());
+    }
+
+    /// Notes that the links of the current image's constant blocks may have changed.
+    pub(crate) fn invalidate_links(&self) {
+        self.has_stale_links.set(true);
     }
 
     /// Notes that the bytes at these offsets may no longer match any image.
@@ -238,6 +268,17 @@ impl Heap {
             unsafe { ptr::copy_nonoverlapping(missing.as_ptr(), self.range.add(start), missing.len()) };
             #[cfg(test)]
             self.restored_bytes.set(self.restored_bytes.get() + missing.len());
+        }
+    }
+
+    /// # Safety
+    ///
+    /// As for [`Heap::restore`].
+    unsafe fn copy_links(&self, image: &Image) {
+        for offset in image.links.iter().map(|offset| *offset as usize) {
+            let link = &image.bytes[offset..offset + LINK_BYTES];
+            // SAFETY: the range is longer than any image.
+            unsafe { ptr::copy_nonoverlapping(link.as_ptr(), self.range.add(offset), LINK_BYTES) };
         }
     }
 
@@ -384,7 +425,7 @@ impl Image {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<Image>() + self.bytes.len() + self.is_stable.len()
+        size_of::<Image>() + self.bytes.len() + self.is_stable.len() + size_of_val(&self.links[..])
     }
 }
 

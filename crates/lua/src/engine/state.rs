@@ -61,6 +61,8 @@ pub(super) struct CallState<'a> {
     pub(super) frame: Frame<'a>,
     /// The value of [`lua_rewrites`] at the start of the call.
     rewrites: usize,
+    /// The value of [`lua_relinks`] at the start of the call.
+    relinks: usize,
 }
 
 impl<'a> CallState<'a> {
@@ -85,7 +87,7 @@ impl<'a> CallState<'a> {
         // Without garbage at the start, most scripts end before Lua's first garbage collection.
         frame.collect_garbage();
         run.set_counters((START_COST, run.held()));
-        Ok(CallState { frame, rewrites: lua_rewrites() })
+        Ok(CallState { frame, rewrites: lua_rewrites(), relinks: lua_relinks() })
     }
 
     /// Adds the library functions of level 2 to a state that has no script yet.
@@ -104,7 +106,11 @@ impl<'a> CallState<'a> {
         unsafe { run.heap.restore(&image.heap) };
         run.set_counters(image.counters);
         run.grants_all.set(true);
-        CallState { frame: Frame { state, run, arguments: 0 }, rewrites: lua_rewrites() }
+        CallState {
+            frame: Frame { state, run, arguments: 0 },
+            rewrites: lua_rewrites(),
+            relinks: lua_relinks(),
+        }
     }
 
     /// Returns a copy of Lua's memory, or `None` if it's too large.
@@ -301,6 +307,8 @@ impl Drop for CallState<'_> {
         }
         if lua_rewrites() != self.rewrites {
             run.heap.invalidate_constants();
+        } else if lua_relinks() != self.relinks {
+            run.heap.invalidate_links();
         }
     }
 }

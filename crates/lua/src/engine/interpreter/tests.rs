@@ -154,6 +154,20 @@ fn a_call_does_not_restore_the_code_that_is_in_place() {
     }
 }
 
+#[test]
+fn a_call_that_grows_the_string_table_leaves_the_code_in_place() {
+    let text = source(false, 0, 45, 40);
+    let mut lua = Interpreter::new();
+    let (heap, _) = load(&mut lua, &text, Bounds::default());
+    let relinks = lua_relinks();
+    let new_strings = ["600".into(), "5".into()];
+    call(&mut lua, &text, &new_strings, Bounds::default()).result.expect("a reply");
+    assert!(lua_relinks() > relinks);
+    assert!(load(&mut lua, &text, Bounds::default()).0 == heap, "the heap is restored");
+    let restored = lua.run.heap.restored_bytes.get();
+    assert!(restored < heap.len() / 2, "{restored} of {} bytes", heap.len());
+}
+
 fn draw_size(rng: &mut Rng, bits_max: u64) -> u64 {
     let bits = rng.within((1, bits_max));
     rng.below(1 << bits)
