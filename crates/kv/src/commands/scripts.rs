@@ -12,7 +12,7 @@ pub(super) mod server_commands;
 
 use std::rc::Rc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use pontoon_lua::{
     Bound, Bounds, Failure as ScriptFailure, Flags, Function, Host, Interpreter, Protocol, Script, Stopped,
     Usage, Value, sha1_hex,
@@ -29,7 +29,7 @@ use self::{
 use super::{registry::find, subcommands::help};
 use crate::{
     Call, Command, CommandError, Database, Failure, FixedLimit, Reply,
-    exec::{acl::User, spec::*},
+    exec::{acl::User, command::Args, spec::*},
     mutants::{Mutant, planted},
     redis::{
         argv::{Word, integer},
@@ -177,6 +177,7 @@ fn run(call: &mut Call, text: &Bytes, function: Option<&Function>) -> Result<Rep
         database,
         failure: None,
         predictor: Predictor::default(),
+        shared_words: BytesMut::new(),
     };
     let (result, cost) = with_interpreter(|interpreter| {
         let result = match function {
@@ -218,6 +219,8 @@ struct Data<'c, 'a, 's> {
     /// Failure of a command that has stopped the script.
     failure: Option<Failure>,
     predictor: Predictor,
+    /// Memory for short words. A command reuses it, unless a word of an earlier one was kept.
+    shared_words: BytesMut,
 }
 
 impl Data<'_, '_, '_> {
@@ -247,23 +250,39 @@ impl Data<'_, '_, '_> {
         if self.only_reads && !spec.has(READONLY) {
             return Err(CommandError::new("ERR Write commands are not allowed from read-only scripts."));
         }
-        let args = copies(&words[1..]);
-        match spec.hides_keys(self.call.level(), &args) {
-            true => self.check(&spec.on(NO_KEYS, spec.effect), &args)?,
-            false => self.check(spec, &args)?,
+        let args = self.copy(&words[1..]);
+        match spec.hides_keys(self.call.level(), args.as_slice()) {
+            true => self.check(&spec.on(NO_KEYS, spec.effect), args.as_slice())?,
+            false => self.check(spec, args.as_slice())?,
         }
-        let command = Command::new(spec, self.database, &args)?;
+        let command = Command::from_parts(spec.resolve(args.as_slice())?, self.database, args);
         // A script never waits, but the timeout must be valid.
         if spec.has(BLOCKING) && !matches!(spec.keys, Keys::Streams) {
             if self.call.prices().charges_floats {
                 self.checking_cost +=
-                    args.iter().map(|arg| rounding_steps(arg)).sum::<u64>() * budget::COST_PER_STEP;
+                    command.args().iter().map(|arg| rounding_steps(arg)).sum::<u64>() * budget::COST_PER_STEP;
             }
             command.blocking_call()?;
         }
         Ok(match &self.user {
             Some(user) if spec.has(USES_INDEXES) => command.run_by(user),
             _ => command,
+        })
+    }
+
+    /// Copies the arguments of a command. Short ones share an allocation. A long one doesn't,
+    /// because a write that keeps one word isn't charged for the others.
+    fn copy(&mut self, words: &[&[u8]]) -> Args {
+        let bytes: usize = words.iter().map(|word| word.len()).sum();
+        if bytes > SHARED_WORDS_BYTES_MAX {
+            return Args::from_words(words, Bytes::copy_from_slice);
+        }
+        if !self.shared_words.try_reclaim(bytes) {
+            self.shared_words = BytesMut::with_capacity(SHARED_WORDS_BYTES_MAX);
+        }
+        Args::from_words(words, |word| {
+            self.shared_words.extend_from_slice(word);
+            self.shared_words.split().freeze()
         })
     }
 
@@ -293,7 +312,8 @@ impl Host for Data<'_, '_, '_> {
     fn call(&mut self, words: &[&[u8]], protocol: Protocol) -> Result<Value, Stopped> {
         let error = |error: CommandError| Value::Error(error.text().to_owned().into());
         if let Some(command) = server_commands::find(words[0]) {
-            let answered = self.answer(command, &copies(&words[1..])).or_else(|failure| match failure {
+            let args = self.copy(&words[1..]);
+            let answered = self.answer(command, args.as_slice()).or_else(|failure| match failure {
                 // A script can catch any error, except for an exceeded limit.
                 Failure::Command(refusal) if !self.call.is_aborted_by(&refusal) => {
                     self.call.spend(0).map(|()| error(refusal))
@@ -333,19 +353,10 @@ impl Host for Data<'_, '_, '_> {
         let Some(spec) = self.find(words).or_else(|| Some(&server_commands::find(words[0])?.0)) else {
             return is_of_server(words[0]).then_some(self.user.is_none());
         };
-        let args = copies(&words[1..]);
-        Some(self.user.is_none() || spec.check_arity(args.len()).is_ok() && self.check(spec, &args).is_ok())
+        let args = self.copy(&words[1..]);
+        let args = args.as_slice();
+        Some(self.user.is_none() || spec.check_arity(args.len()).is_ok() && self.check(spec, args).is_ok())
     }
-}
-
-/// Copies the words of a script's command. Short ones share an allocation. A long one doesn't,
-/// because a write that keeps one word isn't charged for the others.
-fn copies(words: &[&[u8]]) -> Vec<Bytes> {
-    if words.iter().map(|word| word.len()).sum::<usize>() > SHARED_WORDS_BYTES_MAX {
-        return words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
-    }
-    let mut rest = Bytes::from(words.concat());
-    words.iter().map(|word| rest.split_to(word.len())).collect()
 }
 
 fn load(call: &mut Call) -> Result<Reply, Failure> {

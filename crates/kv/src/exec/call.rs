@@ -24,6 +24,7 @@ use std::{mem, ops::Range};
 
 use bytes::Bytes;
 use pontoon_resp::ErrorCode;
+use smallvec::SmallVec;
 
 use self::read_ahead::KeysAhead;
 pub(crate) use self::{
@@ -69,7 +70,7 @@ pub struct Call<'a, 's> {
     budget: &'a mut Budget,
     state: State<'a, 's>,
     /// Collections whose pages the command has changed since it last wrote their head records.
-    unsaved: Vec<ValueId>,
+    unsaved: SmallVec<[ValueId; 2]>,
     /// Corruption in a value that only this replica has read, for its client's reply. The command
     /// continues as on the other replicas, and the error replaces its reply at the end.
     reply_corruption: Option<String>,
@@ -101,7 +102,7 @@ impl<'a, 's> Call<'a, 's> {
             limits,
             budget,
             state,
-            unsaved: Vec::new(),
+            unsaved: SmallVec::new(),
             reply_corruption: None,
             keys_ahead: None,
         }

@@ -65,6 +65,16 @@ pub(crate) enum Args {
 }
 
 impl Args {
+    /// Creates plain arguments. Calls `own` for each word, in order.
+    pub(crate) fn from_words(words: &[&[u8]], mut own: impl FnMut(&[u8]) -> Bytes) -> Args {
+        match words {
+            [] => Args::Zero,
+            [one] => Args::One(own(one)),
+            [first, second] => Args::Two([own(first), own(second)]),
+            many => Args::Many(many.iter().map(|word| own(word)).collect()),
+        }
+    }
+
     pub(crate) fn as_slice(&self) -> &[Bytes] {
         match self {
             Args::Zero | Args::Commands(_) | Args::Claim(_) | Args::Turn(_) => &[],

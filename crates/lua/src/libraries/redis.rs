@@ -1,6 +1,7 @@
 //! The `redis` library, based on `script_lua.c` in Redis 8.8.
 
 use sha1::{Digest, Sha1};
+use smallvec::SmallVec;
 
 use super::{Functions, reply::push_value};
 use crate::{
@@ -29,6 +30,9 @@ pub(super) const FUNCTIONS: &Functions = &[
 
 /// Cost of calling a command. The host counts the command's own work separately.
 const CALL_COST: usize = 20;
+
+/// The name and the arguments of a command. Most commands are short enough for the stack.
+type Words<'a> = SmallVec<[&'a [u8]; 16]>;
 
 /// The Redis version reported to scripts and clients. Client libraries use it to decide which
 /// commands to send.
@@ -68,13 +72,11 @@ fn pcall(frame: &mut Frame<'_>) -> Returned {
 /// Executes the command in the arguments and pushes its reply. Returns false if the reply is an
 /// error.
 fn execute(frame: &mut Frame<'_>) -> Result<bool, Error> {
-    let command = match command(frame)? {
-        Ok(command) => command,
-        Err(text) => {
-            push_error(frame, text.as_bytes())?;
-            return Ok(false);
-        }
-    };
+    let mut command = Words::new();
+    if let Err(text) = read_command(frame, &mut command)? {
+        push_error(frame, text.as_bytes())?;
+        return Ok(false);
+    }
     let protocol = frame.run.protocol.get();
     // The host copies the arguments, which may be the same long string many times.
     frame.run.report(command.iter().map(|word| word.len()).sum())?;
@@ -87,14 +89,17 @@ fn execute(frame: &mut Frame<'_>) -> Result<bool, Error> {
     Ok(true)
 }
 
-/// Returns the function's arguments as a command, or an error text.
-fn command<'a>(frame: &mut Frame<'a>) -> Result<Result<Vec<&'a [u8]>, &'static str>, Error> {
+/// Appends the function's arguments to `command`, or returns an error text.
+fn read_command<'a>(
+    frame: &mut Frame<'a>,
+    command: &mut Words<'a>,
+) -> Result<Result<(), &'static str>, Error> {
     let count = frame.argument_count();
     if count == 0 {
         return Ok(Err("Please specify at least one argument for this redis lib call"));
     }
     frame.run.charge(CALL_COST + count as usize)?;
-    let mut command = Vec::with_capacity(count as usize);
+    command.reserve_exact(count as usize);
     for position in 1..=count {
         if frame.kind(position) == Kind::Number {
             // Lua itself would print only 14 digits. Adding 0 turns -0 into 0, as in Redis.
@@ -112,7 +117,7 @@ fn command<'a>(frame: &mut Frame<'a>) -> Result<Result<Vec<&'a [u8]>, &'static s
             Err(_) => return Ok(Err("Lua redis lib command arguments must be strings or integers")),
         }
     }
-    Ok(Ok(command))
+    Ok(Ok(()))
 }
 
 /// Pushes a table with the field `err`, for one of this library's messages.
@@ -255,10 +260,10 @@ fn debug(_: &mut Frame<'_>) -> Returned {
 }
 
 fn acl_check_cmd(frame: &mut Frame<'_>) -> Returned {
-    let command = match command(frame)? {
-        Ok(command) => command,
-        Err(text) => return raise(frame, text),
-    };
+    let mut command = Words::new();
+    if let Err(text) = read_command(frame, &mut command)? {
+        return raise(frame, text);
+    }
     // The host copies the arguments, as it does to execute them.
     let copied_bytes = command.iter().map(|word| word.len()).sum();
     frame.run.hold(copied_bytes)?;

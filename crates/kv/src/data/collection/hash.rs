@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     Collection, Kind, Records, Table, TableBuilder,
     check::{Check, Order},
-    member::{hashed_key, member_value},
+    member::{hashed_key, is_whole, member_value},
     page::{self, At, Contents, EXPIRY_BYTES, Entry},
     tree::{Direction, Sorter, Tree, Visit},
 };
@@ -130,7 +130,7 @@ impl Hash {
 
     pub(crate) fn find(&self, records: &mut impl Records, field: &[u8]) -> Result<Option<Entry>, Failure> {
         match self.fields.find(records, field)? {
-            Some(entry) if !has_expired(records, &entry)? => Ok(Some(entry)),
+            Some(entry) if !has_expired(records, entry.expiry)? => Ok(Some(entry)),
             _ => Ok(None),
         }
     }
@@ -150,8 +150,18 @@ impl Hash {
     }
 
     pub(crate) fn get(&self, records: &mut impl Records, field: &[u8]) -> Result<Option<Bytes>, Failure> {
-        let entry = self.find(records, field)?;
-        entry.map(|entry| self.value(records, &entry)).transpose()
+        if !is_whole(field) {
+            let entry = self.find(records, field)?;
+            return entry.map(|entry| self.value(records, &entry)).transpose();
+        }
+        let Table { pages, tree, .. } = &self.fields;
+        let key = hashed_key(records, field)?;
+        match tree.contents(records, pages, At::Key(&key))? {
+            Some(found) if !has_expired(records, found.expiry)? => {
+                pages.read_value(records, found.value).map(Some)
+            }
+            _ => Ok(None),
+        }
     }
 
     pub(crate) fn field(&self, records: &mut impl Records, entry: &Entry) -> Result<Bytes, Failure> {
@@ -202,8 +212,9 @@ impl Hash {
     }
 
     pub(crate) fn visit<R: Records>(&self, records: &mut R, visit: Visit<R>) -> Result<(), Failure> {
-        self.fields
-            .visit(records, &mut |records, entry| Ok(has_expired(records, entry)? || visit(records, entry)?))
+        self.fields.visit(records, &mut |records, entry| {
+            Ok(has_expired(records, entry.expiry)? || visit(records, entry)?)
+        })
     }
 
     /// Visits about `count` entries from a cursor on. Returns the next cursor, or 0 at the end.
@@ -215,7 +226,7 @@ impl Hash {
         visit: Visit<R>,
     ) -> Result<u64, Failure> {
         self.fields.scan(records, cursor, count, &mut |records, entry| {
-            Ok(has_expired(records, entry)? || visit(records, entry)?)
+            Ok(has_expired(records, entry.expiry)? || visit(records, entry)?)
         })
     }
 
@@ -230,9 +241,11 @@ impl Hash {
     ) -> Result<bool, Failure> {
         records.check_length(field.len().max(value.len()) as u64)?;
         let key = hashed_key(records, field)?;
-        let value = self.fields.pages.store_value(records, member_value(field, value))?;
-        let Some(old) = self.swap(records, &Entry { key, value, expiry })? else { return Ok(true) };
-        let was_expired = old.expiry.map_or(Ok(false), |expiry| records.has_passed(expiry))?;
+        let value = member_value(field, value);
+        let mut item = page::item_buffer(&key, value.len());
+        self.fields.pages.put_expiring(records, &mut item, &key, &value, expiry)?;
+        let Some(old) = self.swap(records, &key, &item, expiry)? else { return Ok(true) };
+        let was_expired = has_expired(records, old.expiry)?;
         self.has_replaced_expired |= was_expired;
         self.fields.pages.take_value(records, old.value)?;
         Ok(was_expired)
@@ -246,7 +259,10 @@ impl Hash {
         entry: Entry,
         expiry: Option<ClusterTime>,
     ) -> Result<(), Failure> {
-        self.swap(records, &Entry { expiry, ..entry }).map(drop)
+        let Entry { key, value, .. } = entry;
+        let mut item = page::item_buffer(&key, value.len());
+        page::put_stored(&mut item, &key, &value, expiry);
+        self.swap(records, &key, &item, expiry).map(drop)
     }
 
     /// Removes a field. Returns whether it existed. If not, nothing has changed.
@@ -302,12 +318,17 @@ impl Hash {
         }
     }
 
-    /// Puts an entry into both trees. Returns the old entry, whose value keeps its pages.
-    fn swap(&mut self, records: &mut impl Records, new: &Entry) -> Result<Option<Contents>, Failure> {
-        let mut item = page::item_buffer(&new.key, new.value.len());
-        page::put_stored(&mut item, &new.key, &new.value, new.expiry);
-        let old = self.fields.tree.swap(records, &mut self.fields.pages, At::Key(&new.key), &item)?;
-        self.move_in_index(records, &new.key, old.as_ref().and_then(|old| old.expiry), new.expiry)?;
+    /// Puts an item, which has this key and expiry, into both trees. Returns the old entry, whose
+    /// value keeps its pages.
+    fn swap(
+        &mut self,
+        records: &mut impl Records,
+        key: &[u8],
+        item: &[u8],
+        expiry: Option<ClusterTime>,
+    ) -> Result<Option<Contents>, Failure> {
+        let old = self.fields.tree.swap(records, &mut self.fields.pages, At::Key(key), item)?;
+        self.move_in_index(records, key, old.as_ref().and_then(|old| old.expiry), expiry)?;
         Ok(old)
     }
 
@@ -374,8 +395,8 @@ fn expiry_of(index_key: &[u8]) -> Result<ClusterTime, StoreError> {
     Ok(ClusterTime(u64::from_be_bytes(*index_key.first_chunk().ok_or_else(disagreement)?)))
 }
 
-fn has_expired(records: &impl Records, entry: &Entry) -> Result<bool, Failure> {
-    entry.expiry.map_or(Ok(false), |expiry| records.has_passed(expiry))
+fn has_expired(records: &impl Records, expiry: Option<ClusterTime>) -> Result<bool, Failure> {
+    expiry.map_or(Ok(false), |expiry| records.has_passed(expiry))
 }
 
 fn disagreement() -> StoreError {

@@ -4,8 +4,11 @@
 //! SHA-256 of the remainder. That remainder, the *tail*, is stored in the entry's value. Such keys
 //! don't sort in member order: see [`super::sorted_set`].
 
+use std::borrow::Cow;
+
 use bytes::{BufMut, Bytes};
 use sha2::{Digest, Sha256};
+use smallvec::SmallVec;
 
 use super::Records;
 use crate::{
@@ -19,6 +22,9 @@ use crate::{
 pub(super) const LONG_BYTES: usize = 240;
 pub(super) const DIGEST_BYTES: usize = 32;
 
+/// The key of a member. Each command on a member makes one, and most are short enough for the stack.
+pub(super) type Key = SmallVec<[u8; 64]>;
+
 /// Whether a key contains the whole member, and not the hash of a tail. `key` is without its
 /// prefix.
 pub(super) fn is_whole(key: &[u8]) -> bool {
@@ -27,13 +33,11 @@ pub(super) fn is_whole(key: &[u8]) -> bool {
 
 /// Returns the key of a member. The key begins with `prefix`, which determines the order of the
 /// entries.
-pub(super) fn member_key(records: &mut impl Records, prefix: &[u8], member: &[u8]) -> Result<Bytes, Failure> {
+pub(super) fn member_key(records: &mut impl Records, prefix: &[u8], member: &[u8]) -> Result<Key, Failure> {
     if member.len() < LONG_BYTES {
-        // This is quicker than `concat`, and each command on a member gets here.
-        let mut key = Vec::with_capacity(prefix.len() + member.len());
-        key.extend_from_slice(prefix);
+        let mut key = Key::from_slice(prefix);
         key.extend_from_slice(member);
-        return Ok(key.into());
+        return Ok(key);
     }
     records.spend_on_hash(member)?;
     let (start, tail) = member.split_at(LONG_BYTES - DIGEST_BYTES);
@@ -41,16 +45,16 @@ pub(super) fn member_key(records: &mut impl Records, prefix: &[u8], member: &[u8
 }
 
 /// Returns the key of a member in a tree that is in the order of the members' hashes.
-pub(super) fn hashed_key(records: &mut impl Records, member: &[u8]) -> Result<Bytes, Failure> {
+pub(super) fn hashed_key(records: &mut impl Records, member: &[u8]) -> Result<Key, Failure> {
     let hash = member_hash(member);
     member_key(records, &hash.to_be_bytes(), member)
 }
 
 /// Returns the value of a member's entry: the tail of a long member, and then `other`, such as the
 /// value of a hash's field.
-pub(super) fn member_value(member: &[u8], other: &Bytes) -> Bytes {
+pub(super) fn member_value<'o>(member: &[u8], other: &'o [u8]) -> Cow<'o, [u8]> {
     if member.len() < LONG_BYTES {
-        return other.clone();
+        return other.into();
     }
     let tail = &member[LONG_BYTES - DIGEST_BYTES..];
     let mut value = Vec::with_capacity(tail.len() + other.len() + 10);

@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{LONG_BYTES, hashed_key, member_of, member_value},
+    member::{Key, LONG_BYTES, hashed_key, member_of, member_value},
     page::{At, Entry, KEY_BYTES_MAX, Value},
     pages::{PAGES_SCANNED_AT_ONCE, Pages},
     tree::{Builder, Direction, Located, SORT_ELEMENTS, Sorter, Tree, without_hash},
@@ -379,8 +379,8 @@ fn build_index(
 }
 
 /// Returns the key and the value of a member in the tree `by_member`.
-fn index_entry(records: &mut impl Records, member: &[u8], score: f64) -> Result<(Bytes, Bytes), Failure> {
-    Ok((hashed_key(records, member)?, member_value(member, &Bytes::copy_from_slice(&sortable(score)))))
+fn index_entry(records: &mut impl Records, member: &[u8], score: f64) -> Result<(Key, Vec<u8>), Failure> {
+    Ok((hashed_key(records, member)?, member_value(member, &sortable(score)).into_owned()))
 }
 
 fn remove_from_index(

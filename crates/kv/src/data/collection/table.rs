@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{
     Collection, Kind, Records,
-    member::{hashed_key, is_whole, member_of, member_value, tail_end},
+    member::{Key, hashed_key, is_whole, member_of, member_value, tail_end},
     page::{At, Entry},
     pages::Pages,
     tree::{Cursor, Direction, Sorter, Tree, Visit, without_hash},
@@ -171,7 +171,7 @@ impl TableBuilder {
         member: &[u8],
         value: &Bytes,
         expiry: Option<ClusterTime>,
-    ) -> Result<Bytes, Failure> {
+    ) -> Result<Key, Failure> {
         records.check_length(member.len().max(value.len()) as u64)?;
         let key = hashed_key(records, member)?;
         self.entries.push(records, &mut self.pages, &key, &member_value(member, value), expiry)?;

@@ -20,7 +20,7 @@ pub(super) use self::{
 };
 use super::{
     Record, Records,
-    page::{At, EMPTY_LEAF, Entry, HASH_BYTES, Item, Node, Value, items},
+    page::{At, Contents, EMPTY_LEAF, Entry, HASH_BYTES, Item, Node, Value, items},
     pages::Pages,
     walk_ahead::WalkAhead,
 };
@@ -138,6 +138,17 @@ impl Tree {
     ) -> Result<Option<Entry>, Failure> {
         let (_, entry) = self.search(records, pages, at, |_, item| item.entry(Bytes::copy_from_slice))?;
         Ok(entry.transpose()?)
+    }
+
+    /// Like [`Tree::get`], but doesn't copy the entry's key.
+    pub(super) fn contents(
+        &self,
+        records: &mut impl Records,
+        pages: &Pages,
+        at: At,
+    ) -> Result<Option<Contents>, Failure> {
+        let (_, found) = self.search(records, pages, at, |_, item| item.contents(Bytes::copy_from_slice))?;
+        Ok(found.transpose()?)
     }
 
     /// Like [`Tree::get`], but returns only the entry's value.

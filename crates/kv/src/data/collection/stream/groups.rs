@@ -332,8 +332,8 @@ pub(super) fn name_entry(
 ) -> Result<(Bytes, Bytes), Failure> {
     records.check_length(name.len() as u64)?;
     Ok((
-        member_key(records, names, name)?,
-        member_value(name, &Bytes::copy_from_slice(&number.to_be_bytes())),
+        member_key(records, names, name)?.into_vec().into(),
+        member_value(name, &number.to_be_bytes()).into_owned().into(),
     ))
 }
 
