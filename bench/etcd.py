@@ -181,13 +181,13 @@ def command(member, endpoints, directory):
 
 
 @contextlib.contextmanager
-def members(port, keys):
+def members(port, keys, launcher=()):
     """Runs three members, loads `keys` keys, and yields the leader."""
     install("deployment")
     endpoints = {member: ("127.0.0.1", port + member) for member in SERVERS}
     with Programs() as programs:
         for member in SERVERS:
-            programs.spawn(f"etcd-{member}", command(member, endpoints, programs.directory))
+            programs.spawn(f"etcd-{member}", [*launcher, *command(member, endpoints, programs.directory)])
         target = Etcd(leader(endpoints.values())[1])
         target.store(keys)
         yield target

@@ -39,7 +39,7 @@ def generator(target, workload, suffix=(), connections="keep", allows_nulls=Fals
             lines = [*dataclasses.replace(workload, requests=step).lines * workload.in_flight, *suffix]
             yield from (len(lines), "".join(encode(line.split()).decode() for line in lines))
 
-    command = [compiled(ROOT / "bench/generator.c", "generator", "-O2"), target.host, target.port, workload.database]
+    command = [*target.launcher, compiled(ROOT / "bench/generator.c", "generator", "-O2"), target.host, target.port, workload.database]
     command += [workload.clients, connections, workload.keys, *steps(workload.requests)]
     if workload.worker:
         command += ["workers", *steps(workload.worker)]
@@ -146,6 +146,10 @@ def median(turns, figure):
     """Returns the median of a field of `Turn`, or None if the load doesn't measure it."""
     figures = [getattr(turn, figure) for turn in turns]
     return None if None in figures else statistics.median(figures)
+
+
+def median_turn(turns):
+    return Turn(*(median(turns, figure) for figure in Turn._fields))
 
 
 def spread(turns, figure):

@@ -53,6 +53,10 @@ def two_digits(figure):
     return f"{rounded:,.0f}" if rounded >= 10 else f"{rounded:#.2g}"
 
 
+def medians(runs):
+    return "One run." if runs == 1 else f"Medians of {runs} runs."
+
+
 def build(program):
     profile = pathlib.Path(program).parent.name
     return BUILDS.get(profile, f"the build in `{profile}`")

@@ -39,11 +39,11 @@ WORKLOADS = [
 
 
 @contextlib.contextmanager
-def pontoon(program, port, proxy=True):
+def pontoon(program, port, proxy=True, launcher=()):
     """Runs three servers. Only the leader's CPU time counts."""
     # The generator stops at the first error, and thousands of new clients can wait for seconds.
     with Cluster(program, port, *PATIENT) as cluster:
-        cluster.bootstrap()
+        cluster.bootstrap(launcher=launcher)
         if proxy:
             cluster.start_proxy(*PATIENT)
         leader = cluster.leader()
@@ -67,8 +67,8 @@ def replicate(start_primary, *start_replicas):
         yield Replicated(primary.port, primary.pids, primary.host)
 
 
-def replicated(port):
-    return replicate(*(functools.partial(redis, port + offset) for offset in range(3)))
+def replicated(port, launcher=()):
+    return replicate(*(functools.partial(redis, port + offset, launcher=launcher) for offset in range(3)))
 
 
 def systems(options):

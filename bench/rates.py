@@ -13,11 +13,13 @@ import re
 import statistics
 import time
 
-from cluster import Connection, Programs, eventually
+from cluster import ROOT, Connection, Programs, compiled, eventually
 from workloads import Target
 
 # Distance between the ports of two systems.
 PORTS_PER_SYSTEM = 10
+# About how long a cloud volume takes for a sync.
+CLOUD_SYNC_MS = 1
 
 
 @dataclasses.dataclass
@@ -32,6 +34,11 @@ class Pace:
 
 
 Usage = collections.namedtuple("Usage", "cpu_us written_bytes read_bytes")
+
+
+def slow_syncs(delay_ms):
+    """Returns the words that start a program with this delay before each sync."""
+    return [compiled(ROOT / "bench/slow_syncs.c", "slow_syncs", "-O2"), round(1000 * delay_ms)] if delay_ms else []
 
 
 @contextlib.contextmanager

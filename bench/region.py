@@ -3,6 +3,7 @@
 Each system has one server per zone. The clients and the proxies are in the zone `HOME`.
 """
 
+import collections
 import contextlib
 import dataclasses
 import functools
@@ -10,6 +11,7 @@ import statistics
 
 import etcd
 import loads
+import pages
 import proxied
 import rates
 from cluster import SERVERS, install, progress, wait_for
@@ -33,6 +35,35 @@ LOCAL_GET = dataclasses.replace(GET, title="local `GET`", database=1, data=lambd
 
 
 @dataclasses.dataclass
+class Setting:
+    # One of the `PLACES`.
+    place: str
+    round_trip_ms: float
+    # How much longer each sync takes.
+    leader_sync_ms: float = 0
+    follower_sync_ms: float = 0
+
+
+class Region(Network):
+    """Machines on which each program has the slow syncs of a `Setting`."""
+
+    def __init__(self, setting):
+        self.launchers = {}
+        super().__init__()
+        for zone in SERVERS:
+            self.launchers[zone] = rates.slow_syncs(setting.leader_sync_ms if zone == LEADERS[setting.place] else setting.follower_sync_ms)
+
+    def on(self, machine, command):
+        return super().on(machine, [*self.launchers.get(machine, []), *command])
+
+
+@dataclasses.dataclass
+class Proxy(Target):
+    # The leader of the proxy's cluster, for clients in the leader's zone.
+    leader: Target | None = None
+
+
+@dataclasses.dataclass
 class System:
     target: Target
     # The target for reads that stay in their zone, if the system has them.
@@ -42,15 +73,16 @@ class System:
 
 @dataclasses.dataclass
 class Trial:
-    # By workload title and system name.
-    turns: dict
-    # The distance that was actually achieved.
-    round_trip_ms: float
+    setting: Setting
+    # The median turn of each run, by workload title and system name.
+    runs: dict
+    # The distance that was actually achieved in each run.
+    round_trips_ms: list
     # The systems that served `LOCAL_GET` as an ordinary read.
     without_local_reads: list
 
-    def has_distance(self, round_trip_ms):
-        return abs(self.round_trip_ms / round_trip_ms - 1) <= DRIFT_MAX
+    def has_distance(self):
+        return all(abs(measured / self.setting.round_trip_ms - 1) <= DRIFT_MAX for measured in self.round_trips_ms)
 
 
 @contextlib.contextmanager
@@ -59,7 +91,8 @@ def pontoon(program, network, leader, port):
         cluster.bootstrap()
         if cluster.leader() != leader:
             cluster.run("transfer-leader", leader)
-        system = System(Target(port), Target(port), cluster)
+        proxy = Proxy(port, leader=Target(port, host=HOSTS[leader], launcher=network.on(leader, [])))
+        system = System(proxy, proxy, cluster)
         try:
             cluster.call(leader, "CONFIG", "SET", f"db{LOCAL_GET.database}-reads", "local")
         except ConnectionError as error:
@@ -114,10 +147,10 @@ def calibrated(network, round_trip_ms):
         yield measure_ms
 
 
-def run_trial(options, starters, workloads, place, round_trip_ms):
-    network, turns = Network(), {}
-    starters = {name: functools.partial(start, network, LEADERS[place]) for name, start in starters.items()}
-    with calibrated(network, round_trip_ms) as measure_ms, rates.started(options, starters) as systems:
+def run_trial(options, starters, workloads, setting):
+    network, medians = Region(setting), {}
+    starters = {name: functools.partial(start, network, LEADERS[setting.place]) for name, start in starters.items()}
+    with calibrated(network, setting.round_trip_ms) as measure_ms, rates.started(options, starters) as systems:
         targets = {name: system.target for name, system in systems.items()}
         local = {name: system.local or system.target for name, system in systems.items()}
         store([target for target in targets.values() if not isinstance(target, etcd.Etcd)], workloads)
@@ -129,13 +162,30 @@ def run_trial(options, starters, workloads, place, round_trip_ms):
         with contextlib.suppress(TimeoutError):
             wait_for("the proxies to use their zone", lambda: options.short or not remote(), SETTLE_SECONDS_MAX)
         for workload in workloads:
-            turns[workload.title] = loads.take_turns(options, local if workload == LOCAL_GET else targets, workload, PACE)
-        return turns, measure_ms(), [name for name, system in systems.items() if not system.local]
+            turns = loads.take_turns(options, local if workload == LOCAL_GET else targets, workload, PACE)
+            if remote() and not options.short:
+                progress(f"  WARNING: these proxies are using a server in another zone: {', '.join(remote())}")
+            medians[workload.title] = {name: loads.median_turn(some) for name, some in turns.items()}
+        return medians, measure_ms(), [name for name, system in systems.items() if not system.local]
 
 
-def measure(options, starters, workloads, place, round_trip_ms):
-    """Returns a `Trial` in one of the `PLACES`. A starter takes the network, the leader's zone and a port, and yields a `System`."""
+def measure(options, starters, workloads, setting):
+    """Returns a `Trial`, whose runs each start new servers. A starter takes the network, the leader's zone and a port, and yields a `System`."""
     install("network")
-    progress(f"  from {PLACES[place]}, {round_trip_ms:g} ms apart:")
-    rows, *rest = isolated(lambda: run_trial(options, starters, workloads, place, round_trip_ms), 600)
-    return Trial({title: {name: [loads.Turn(*turn) for turn in some] for name, some in row.items()} for title, row in rows.items()}, *rest)
+    progress(f"  {setting}:")
+    results = [isolated(lambda: run_trial(options, starters, workloads, setting), 600) for _ in range(options.runs)]
+    medians, round_trips_ms, without_local_reads = zip(*results)
+    runs = {title: {name: [loads.Turn(*run[title][name]) for run in medians] for name in row} for title, row in medians[0].items()}
+    return Trial(setting, runs, round_trips_ms, without_local_reads[0])
+
+
+def with_distances(options, table, trials):
+    """Appends the measured distances to a table's notes. The table is `Missed` if one of them is too far off."""
+    measured = collections.defaultdict(list)
+    for trial in trials:
+        measured[trial.setting.round_trip_ms] += trial.round_trips_ms
+    ranges = " and ".join(f"{min(some):.2f} to {max(some):.2f} ms" for some in measured.values())
+    table += f" {pages.medians(options.runs)} The measured round trip was {ranges}."
+    if not options.short and not all(trial.has_distance() for trial in trials):
+        raise pages.Missed(f"{table} That is too far off, so repeat the run on an idle machine.")
+    return table

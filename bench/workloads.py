@@ -51,6 +51,8 @@ class Target:
     pids: list = ()
     host: str = "127.0.0.1"
     bullmq: Popen | None = None
+    # The words that start generator.c on another machine.
+    launcher: list = ()
 
     def connect(self):
         return Connection(self.port, self.host)

@@ -1,10 +1,12 @@
 """Counts the cross-zone round trips per request, through the proxy and in etcd. Needs root.
 
 The clients and the proxy are in server 1's zone. Leadership starts there, and then moves to server 2.
-The run fails if a median exceeds its target by more than a quarter of a round trip.
+The run fails if a median exceeds its row's limit in either place.
 """
 
+import collections
 import contextlib
+import functools
 import itertools
 import queue
 import socket
@@ -15,11 +17,12 @@ import etcd
 from cluster import Connection, encode, install, progress, wait_for
 from faults import APPLICATION, HOSTS, ClusterOnMachines, Network, in_background
 from isolation import isolated
-from pages import Missed, markdown
+from pages import Missed, markdown, medians
 
 PORT, ETCD_PORT, HOME = 7001, 2379, 1
 LEADERS = {"near": HOME, "far": 2}
-TOLERANCE = 0.25
+# One round trip, and a quarter for the servers' work.
+ONE_TRIP = 1.25
 SAMPLES = 11
 CONSUMERS, MESSAGES, MESSAGE_PAUSE_SECONDS = 100, 300, 0.01
 
@@ -107,18 +110,18 @@ def group():
     await_waiters(0)
 
 
-# Each row has a function that yields latencies in seconds, and its near and far targets.
+# Each row has a function that yields latencies in seconds, and its limit in round trips.
 ROWS = {
-    "`GET`": (pipeline("GET key"), 1, 1),
-    "a new connection, `AUTH`, `SELECT`, `GET`": (new_connection, 1, 1),
-    "`SET`": (pipeline("SET key value"), 1, 2),
-    "10 x (`GET`, `SET`)": (pipeline(*["GET key", "SET key value"] * 10), 2, 3),
-    "5 x (`SET`, `GET`, `SET`, `ZRANGE`)": (pipeline(*["SET key 1", "GET key", "SET key 2", "ZRANGE board 0 9"] * 5), 2, 3),
-    "10 x (`HGETALL`, `EXPIRE`)": (pipeline(*["HGETALL user", "EXPIRE user 3600"] * 10), 2, 3),
-    "1,000 x `SET`": (pipeline(*(f"SET key:{number} value" for number in range(1000))), 2, 3),
-    "`BRPOP` on a list with elements": (full_list, 1, 2),
-    "from `LPUSH` to a waiting `BRPOP`": (waiter, 1, 2),
-    "from `XADD` to one of 100 busy consumers": (group, 3, 5),
+    "`GET`": (pipeline("GET key"), ONE_TRIP),
+    "a new connection, `AUTH`, `SELECT`, `GET`": (new_connection, ONE_TRIP),
+    "`SET`": (pipeline("SET key value"), ONE_TRIP),
+    "10 x (`GET`, `SET`)": (pipeline(*["GET key", "SET key value"] * 10), ONE_TRIP),
+    "5 x (`SET`, `GET`, `SET`, `ZRANGE`)": (pipeline(*["SET key 1", "GET key", "SET key 2", "ZRANGE board 0 9"] * 5), ONE_TRIP),
+    "10 x (`HGETALL`, `EXPIRE`)": (pipeline(*["HGETALL user", "EXPIRE user 3600"] * 10), ONE_TRIP),
+    "1,000 x `SET`": (pipeline(*(f"SET key:{number} value" for number in range(1000))), 2),
+    "`BRPOP` on a list with elements": (full_list, ONE_TRIP),
+    "from `LPUSH` to a waiting `BRPOP`": (waiter, ONE_TRIP),
+    "from `XADD` to one of 100 busy consumers": (group, ONE_TRIP),
 }
 # Keys and values are in Base64.
 ETCD_ROWS = {"`GET`": ("kv/range", {"key": "a2V5"}), "`SET`": ("kv/put", {"key": "a2V5", "value": "dmFsdWU="})}
@@ -137,7 +140,7 @@ def is_at_home(cluster):
 
 
 def measure_pontoon(network, program):
-    """Yields the row, the column and the median seconds of each cell."""
+    """Yields the row, the place and the median seconds of each cell."""
     with ClusterOnMachines(network, program, PORT) as cluster:
         cluster.bootstrap()
         cluster.start_proxy()
@@ -146,7 +149,7 @@ def measure_pontoon(network, program):
         for place, leader in LEADERS.items():
             if cluster.leader() != leader:
                 cluster.run("transfer-leader", leader)
-            for title, (samples, *_) in ROWS.items():
+            for title, (samples, _) in ROWS.items():
                 progress(f"  {place}: {title}")
                 yield title, place, statistics.median(samples())
             assert cluster.leader() == leader, "the leader has changed"
@@ -158,27 +161,29 @@ def measure_etcd(network):
         for place, leader in LEADERS.items():
             etcd.move_leader(ETCD_PORT, leader)
             for title, request in ETCD_ROWS.items():
-                yield title, f"etcd, {place}", statistics.median(timed(etcd.post, HOSTS[HOME], ETCD_PORT, *request) for _ in range(SAMPLES))
+                yield title, place, statistics.median(timed(etcd.post, HOSTS[HOME], ETCD_PORT, *request) for _ in range(SAMPLES))
 
 
-def trial(options):
+def trial(options, measure):
+    """Returns the row, the place and the round trips of each cell that `measure` yields."""
     network, delay = Network(), options.delay_ms / 1000
     separate(network, delay)
-    trips = {title: {} for title in ROWS}
-    for title, column, seconds in itertools.chain(measure_pontoon(network, options.pontoon), measure_etcd(network)):
-        trips[title][column] = seconds / (2 * delay)
-    return trips
+    return [(title, place, seconds / (2 * delay)) for title, place, seconds in measure(network)]
 
 
 def table(options):
     install("network", "deployment")
-    # Keep the data in memory, because fsync time would distort the round-trip count.
-    trips = isolated(lambda: trial(options), 600, in_memory=True)
-    columns, rows, is_missed = [*LEADERS, *(f"etcd, {place}" for place in LEADERS)], [], False
-    for title, (_, *targets) in ROWS.items():
-        cells = {column: f"{trips[title][column]:.2f}" if column in trips[title] else "-" for column in columns}
-        rows.append({"round trips": title, **cells})
-        is_missed |= any(trips[title][place] > target + TOLERANCE for place, target in zip(LEADERS, targets))
-    if is_missed and not options.short:
-        raise Missed(markdown(rows))
-    return markdown(rows)
+    systems = {name: functools.partial(measure_pontoon, program=program) for name, program in options.builds.items()} | {"etcd": measure_etcd}
+    runs = collections.defaultdict(list)
+    for _, (name, measure) in itertools.product(range(options.runs), systems.items()):
+        # Keep the data in memory, because fsync time would distort the round-trip count.
+        for title, place, trips in isolated(lambda: trial(options, measure), 600, in_memory=True):
+            runs[title, name, place].append(trips)
+    trips = {cell: statistics.median(some) for cell, some in runs.items()}
+    columns = {(name, place): place if name == "Pontoon" else f"{name}, {place}" for name in systems for place in LEADERS}
+    text = lambda *cell: f"{trips[cell]:.2f}" if cell in trips else "-"
+    rows = [{"round trips": title, **{heading: text(title, *column) for column, heading in columns.items()}} for title in ROWS]
+    result = f"{markdown(rows)}\n\n{medians(options.runs)}"
+    if not options.short and any(trips[title, "Pontoon", place] > limit for title, (_, limit) in ROWS.items() for place in LEADERS):
+        raise Missed(result)
+    return result

@@ -350,9 +350,9 @@ class Cluster(Programs):
     def ports(self):
         return [self.endpoint(server)[1] for server in self.servers()]
 
-    def start(self, server, *flags, env=None, **options):
-        """Starts a server. `env` adds environment variables, and the options are passed to `Popen`."""
-        command = [self.binary, "serve", "--data", self.directory / str(server), "--listen", self.address(server)]
+    def start(self, server, *flags, env=None, launcher=(), **options):
+        """Starts a server. `env` adds environment variables, `launcher` precedes the command, and the options are passed to `Popen`."""
+        command = [*launcher, self.binary, "serve", "--data", self.directory / str(server), "--listen", self.address(server)]
         command += ["--peer-listen", self.address(server, PEER), "--admin-listen", self.address(server, ADMIN)]
         environment = {**self.environment, **(env or {})}
         self.processes[server] = self.spawn(server, [*command, *self.flags, *flags], env=environment, **options)
@@ -362,10 +362,10 @@ class Cluster(Programs):
         initial_members = ",".join(f"{initial_member}={self.address(initial_member, PEER)}" for initial_member in SERVERS)
         self.start(server, "--id", server, "--cluster", initial_members, *flags, **options)
 
-    def bootstrap(self):
-        """Starts three servers, and waits until they are healthy."""
+    def bootstrap(self, **options):
+        """Starts three servers, and waits until they are healthy. The options are passed to `start`."""
         for server in SERVERS:
-            self.start_initial_member(server)
+            self.start_initial_member(server, **options)
         self.run("wait")
 
     def join(self, server):

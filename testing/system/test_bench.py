@@ -1,5 +1,7 @@
 """Checks that the benchmarks still work, using tiny datasets."""
 
+import sys
+
 import pytest
 
 from cluster import PORT, ROOT, Connection, Programs, compiled, encode, eventually, run
@@ -8,8 +10,24 @@ from cluster import PORT, ROOT, Connection, Programs, compiled, encode, eventual
 @pytest.mark.tools("redis", "kvrocks", "node-applications", "network", "deployment", "python-clients", "node-clients")
 @pytest.mark.nightly
 def test_bench(pontoon):
-    tables = "summary latency patterns proxy pipe zones background search disk cold steps failover"
+    tables = "summary latency patterns proxy pipe zones followers background search disk cold steps failover"
     print(run(ROOT / "bench/run", "--short", "--pontoon", pontoon, *tables.split()))
+
+
+@pytest.mark.parametrize("call", ["fsync", "fdatasync"])
+def test_slow_syncs(call, tmp_path):
+    """Each sync is delayed, and then performed: it fails on a pipe."""
+    script = f"""
+import os, sys, time
+began = time.monotonic()
+os.{call}(os.open(sys.argv[1], os.O_CREAT))
+assert time.monotonic() - began >= 0.2
+try:
+    os.{call}(os.pipe()[1])
+except OSError as error:
+    print(error.strerror)"""
+    launcher = compiled(ROOT / "bench/slow_syncs.c", "slow_syncs", "-O2")
+    assert run(launcher, 200_000, sys.executable, "-c", script, tmp_path / "file") == "Invalid argument\n"
 
 
 @pytest.mark.tools("redis")
