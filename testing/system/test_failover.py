@@ -351,6 +351,7 @@ def test_trial(pontoon, way, fault, role):
 # The ways, faults, rounds and parallel trials of each table. You have to install HAProxy for `balancer`.
 TABLES = {
     "smoke": (["proxy"], ["kill"], 1, 1),
+    "proxy": (["proxy"], FAULTS, 10, 4),
     "redis": (["proxy", "redis"], FAULTS, 10, 4),
     "direct": (["name", "sentinel", "cluster", "balancer"], FAULTS, 2, 1),
 }
