@@ -12,6 +12,7 @@ import json
 import math
 import os
 import re
+import select
 import signal
 import statistics
 import subprocess
@@ -30,6 +31,8 @@ CATCH_UP_BYTES, CATCH_UP_BYTES_MAX = 4_000_000, 6_000_000
 WINDOW_SECONDS = 5
 # Each cold key fills its own block on disk, and no test uses a key twice.
 COLD_KEYS, COLD_BYTES = 2000, 4200
+# Each read of a pending write's key is held for a while, so these last for several seconds.
+HANGING_READS = 5
 
 now = time.monotonic
 
@@ -294,6 +297,43 @@ def measure_recovery(cluster, degradation, degraded, loads, diagnose):
     print(f"{causes}: longest pause {pause:.1f} s, median {while_degraded:.1f} ms, or {while_stopped:.1f} ms with the server stopped")
     assert pause <= PAUSE_SECONDS_MAX
     assert while_degraded <= SLOWDOWN_MAX * while_stopped
+
+
+@pytest.mark.priority
+@pytest.mark.in_memory
+def test_reads_while_both_followers_logs_hang(new_cluster):
+    """The leader lets a follower commit its own writes. If the follower can't sync them, reads must not wait for them."""
+    # An entry of the consistency check might reach only one follower's disk, and the other couldn't apply it.
+    cluster = new_cluster(*PATIENT, "--fault-hang-file", "hang", "--consistency-check-rate", 0)
+    cluster.bootstrap()
+    leader = cluster.leader()
+    followers = others(leader)
+    hang_files = [cluster.directory / f"{follower}/hang" for follower in followers]
+    writers = [Connection(cluster.port + follower) for follower in followers]
+    readers = [Connection(cluster.port + server) for server in SERVERS]
+    read_everywhere = lambda: [[reader.call("GET", key) for key in ("acknowledged", "pending")] for reader in readers]
+    last_index = lambda: int(cluster.info(leader)["raft_last_index"])
+
+    for writer in writers:
+        writer.call("INCR", "acknowledged")
+    assert read_everywhere() == [[b"2", None]] * 3
+    for file in hang_files:
+        file.touch()
+    assert read_everywhere() == [[b"2", None]] * 3
+
+    for writer in writers:
+        before = last_index()
+        writer.socket.sendall(encode(["INCR", "pending"]))
+        wait_for("the leader to append the write", lambda: last_index() > before)
+        # Only the leader's disk can have these writes, so no server may show or acknowledge them.
+        for _ in range(HANGING_READS):
+            assert read_everywhere() == [[b"2", None]] * 3
+    assert not select.select([writer.socket for writer in writers], [], [], 0)[0]
+
+    for file in hang_files:
+        file.unlink()
+    assert sorted(writer.read() for writer in writers) == [b"1", b"2"]
+    assert read_everywhere() == [[b"2", b"2"]] * 3
 
 
 @both_forms(short=TIMING_SENSITIVE)
