@@ -3,6 +3,7 @@
 
 #![expect(clippy::print_stdout, reason = "the digests are the result of `testing/upgrade`")]
 
+mod follower_commits;
 mod recoveries;
 mod tools;
 
