@@ -46,7 +46,9 @@ impl DataDirectory {
 pub(crate) fn check(path: &Path, own: &Revisions, level: FeatureLevel) -> Result<Revisions, DirectoryError> {
     // Several marks agree at the current level.
     let found = marks(path)?.pop().map(|(_, found)| found).unwrap_or_default();
-    match found.of(level) == own.of(level) || found.need_migration_at(level) {
+    // A binary stops at the entry that raises the level beyond its own, and has only stored the rest.
+    let executed = (2..=level.0).map(FeatureLevel).rfind(|level| found.of(*level).is_some()).unwrap_or(level);
+    match found.of(executed) == own.of(executed) || found.need_migration_at(level) {
         true => Ok(found),
         false => Err(DirectoryError::OtherRevision { path: path.to_owned(), level }),
     }
