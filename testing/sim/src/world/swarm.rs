@@ -18,6 +18,9 @@ use crate::{
     workload::Workload,
 };
 
+/// The beginnings of the commands and options whose results feature level 5 has corrected.
+const CORRECTED: [&str; 6] = ["ZINTER", "ACKED", "CLAIM", "XSETID", "ENTRIESREAD", "GEO"];
+
 #[derive(Debug)]
 pub(super) struct SwarmClient {
     /// The reference state machine.
@@ -33,6 +36,9 @@ pub(super) struct SwarmClient {
     may_lack_commands: bool,
     /// Whether the cluster's level may shorten a read of pending entries, unlike the reference.
     may_shorten_rereads: bool,
+    /// Whether one of the [`CORRECTED`] commands may have run at an earlier level than in the
+    /// reference.
+    may_lack_corrections: bool,
 }
 
 impl World {
@@ -51,6 +57,7 @@ impl World {
             may_run_at_level_1: true,
             may_lack_commands: false,
             may_shorten_rereads: false,
+            may_lack_corrections: false,
         });
     }
 
@@ -59,6 +66,8 @@ impl World {
         let has_bloom = self.groups.iter().all(|group| group.members.limits.level.rules().bloom_filters);
         let rereads_all =
             self.groups.iter().all(|group| group.members.limits.level.rules().rereads_all_pending);
+        let is_corrected =
+            self.groups.iter().all(|group| group.members.limits.level.rules().checks_geohashes);
         let Some(swarm) = self.clients[id].swarm.as_mut().filter(|swarm| !swarm.reference.is_over()) else {
             return;
         };
@@ -80,6 +89,10 @@ impl World {
         swarm.may_lack_commands = !has_bloom && swarm.reference.generator.shape.has_bloom_filters();
         swarm.may_shorten_rereads =
             !rereads_all && words.iter().any(|word| word.eq_ignore_ascii_case(b"XREADGROUP"));
+        swarm.may_lack_corrections |= !is_corrected
+            && words
+                .iter()
+                .any(|word| CORRECTED.iter().any(|it| word.to_ascii_uppercase().starts_with(it.as_bytes())));
         swarm.pending = Some((parse(&words), is_well_formed));
         let op = self.history.call_unchecked();
         self.start_request(id, op, words);
@@ -110,8 +123,8 @@ impl SwarmClient {
             self.is_in_step = false;
             return Ok(true);
         }
-        // The server refuses such a command, but in a script it only fails.
-        if *reply != expected && self.may_lack_commands {
+        // The server refuses a command that its level lacks, but in a script it only fails.
+        if *reply != expected && (self.may_lack_commands || self.may_lack_corrections) {
             self.is_in_step = false;
             return Ok(false);
         }
