@@ -20,6 +20,7 @@
 //! A read also waits for the [pending writes](pending_writes) of its keys. A follower knows only
 //! its own, so it names its keys in the request, and the leader's response has the others.
 
+mod deferred_writes;
 mod held_reads;
 mod pending_writes;
 mod read_quorum;
@@ -67,8 +68,11 @@ impl ReadIndex {
 
     /// Takes note of a client's command that has been queued for the log under this number.
     #[inline]
-    pub(crate) fn on_own_write(&mut self, number: u64, command: &Command, raft: &Raft) {
+    pub(crate) fn on_own_write(&mut self, connection: u32, number: u64, command: &Command, raft: &Raft) {
         self.pending_writes.add_own(number, command, next_index(raft));
+        if !self.reads.deferred.is_empty() {
+            self.reads.deferred.on_submitted(connection, number, command);
+        }
     }
 
     /// Returns the `context` of a proposal that this follower forwards. It saves the leader from

@@ -165,6 +165,14 @@ impl Requests {
         self.session.newest(number)
     }
 
+    /// Returns the command that is waiting for this outcome, if it's one of this server's.
+    pub(crate) fn command_of(&self, key: WaitKey) -> Option<(Sender, &Command)> {
+        match key {
+            WaitKey::Server(session, seq) if Some(session) == self.session.id() => self.session.command(seq),
+            _ => None,
+        }
+    }
+
     /// Sets whether a command, once proposed, keeps waiting for its outcome past its deadline.
     pub(crate) fn set_needs_outcome(&mut self, ticket: Ticket, needs_outcome: bool) {
         self.session.set_needs_outcome(ticket, needs_outcome);

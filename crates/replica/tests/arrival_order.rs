@@ -178,3 +178,36 @@ fn a_chained_read_follows_a_forwarded_write_without_breaking_its_chain() {
     leader.request(3, Request::Guarded(Guard::Chained, command("EXISTS k")));
     assert_eq!(leader.replica.status().last.0, before.0 + 1, "only the forwarded write is appended");
 }
+
+/// A leader whose connection 1 has a large trial read and a write of `k` in the log, and whose
+/// connection 2 is waiting to read `k`. The log has just deferred the first two.
+fn leader_with_deferred_write() -> Script {
+    let mut leader = leader_with("SETRANGE large 40000 x");
+    leader.acknowledge(2, 1);
+    let sender = Sender { connection: 1, ..Sender::default() };
+    leader.replica.step(Input::Request(
+        Ticket(2),
+        sender,
+        Request::Guarded(Guard::Trial, command("GET large")),
+    ));
+    leader.step(Input::Request(Ticket(3), sender, Request::Guarded(Guard::Chained, command("INCR k"))));
+    assert_eq!(read(&mut leader, 4, 2, plain("EXISTS k")), NOTHING);
+    let deferred = [2, 3].map(|ticket| format!("{ticket}: not executed (Refused(Deferred))"));
+    assert_eq!(answers(leader.acknowledge(2, 2)), deferred);
+    leader
+}
+
+#[test]
+fn a_read_keeps_waiting_for_a_write_that_was_deferred() {
+    let mut leader = leader_with_deferred_write();
+    assert_eq!(read(&mut leader, 5, 3, plain("EXISTS k")), NOTHING, "this one arrives in the meantime");
+    assert_eq!(read(&mut leader, 6, 1, plain("EXISTS large k")), ["6: 1"], "the write waits for this one");
+    leader.step(Input::Request(Ticket(7), Sender { connection: 1, ..Sender::default() }, plain("INCR k")));
+    assert_eq!(answers(leader.acknowledge(2, 3)), ["4: 1", "5: 1", "7: 1"]);
+}
+
+#[test]
+fn a_read_stops_waiting_for_a_deferred_write_that_never_returns() {
+    let lines = leader_with_deferred_write().pass(12);
+    assert!(lines.contains(&"+10 4: 0".to_string()), "{lines:?}");
+}

@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use pontoon_kv::{ClusterTime, Entry, FeatureLevel, Index, Members, Term};
+use pontoon_kv::{Change, ClusterTime, Entry, FeatureLevel, Index, Members, Term};
 use pontoon_replica::{Input, Message, MessageKind, Request};
 
-use crate::script::{NOTHING, Script, command, empty_entry, message};
+use crate::script::{NOTHING, Script, command, config, empty_entry, message};
 
 /// The term of [`Script::follower`].
 const TERM: u64 = 5;
@@ -204,6 +204,29 @@ fn a_leaders_own_write_is_announced_only_to_listeners() {
     let response = message(MessageKind::HeartbeatResponse, 3, leader.term());
     leader.step(Input::Message(Message { listens: true, ..response }));
     assert_eq!(announcements(leader.client(1, "INCR n")), ["n3 < synced 1"]);
+}
+
+#[test]
+fn nothing_is_announced_to_a_listener_that_has_fallen_silent() {
+    let mut leader = leader(3);
+    let response = message(MessageKind::HeartbeatResponse, 3, leader.term());
+    leader.step(Input::Message(Message { listens: true, ..response }));
+    for _ in 0..=2 * config().election_ticks {
+        leader.step(Input::Tick);
+        leader.acknowledge(2, leader.last());
+    }
+    let lines = leader.client(1, "INCR n");
+    assert!(lines.iter().any(|line| line.starts_with("n2 < append")), "{lines:?}");
+    assert_eq!(announcements(lines), NOTHING);
+}
+
+#[test]
+fn a_follower_leaves_the_commit_of_its_own_settings_to_the_leader() {
+    let mut follower = Script::follower();
+    follower.request(1, Request::Change(Change::Set { settings: Vec::new() }));
+    follower.append(1, 1, 0);
+    assert_eq!(announce(&mut follower, TERM, 1), NOTHING);
+    assert!(follower.append(2, 1, 1).contains(&"apply 1".to_string()));
 }
 
 #[test]

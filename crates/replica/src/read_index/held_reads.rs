@@ -7,13 +7,13 @@ use pontoon_kv::{
     mutants::{Mutant, planted},
 };
 
-use super::pending_writes::Horizon;
+use super::{deferred_writes::DeferredWrites, pending_writes::Horizon};
 use crate::io::Read;
 
 /// How long a read waits for a write to be committed, which may never happen. It's well below the
 /// time after which a proxy tries another server.
 /// Tested by `replica/tests/arrival_order.rs: a_read_stops_waiting_for_a_write_that_never_commits`.
-const WAIT_US_MAX: u64 = 250_000;
+pub(super) const WAIT_US_MAX: u64 = 250_000;
 
 /// The held reads of each connection, in order.
 ///
@@ -48,7 +48,13 @@ impl HeldReads {
     }
 
     /// Removes the reads that can be executed now.
-    pub(super) fn take_ready(&mut self, reached: Horizon, committed: Index, uptime_us: u64) -> Vec<Read> {
+    pub(super) fn take_ready(
+        &mut self,
+        reached: Horizon,
+        committed: Index,
+        deferred: &DeferredWrites,
+        uptime_us: u64,
+    ) -> Vec<Read> {
         let mut ready = Vec::new();
         let is_ready = |held: &mut Held| {
             if held.until_us <= uptime_us {
@@ -56,7 +62,8 @@ impl HeldReads {
                 held.awaited = Horizon { own_writes: 0, applied: committed };
                 held.until_us = u64::MAX;
             }
-            held.read_index <= reached.applied && held.awaited.is_within(reached)
+            let awaits_deferred = held.until_us != u64::MAX && deferred.blocks(&held.read);
+            held.read_index <= reached.applied && held.awaited.is_within(reached) && !awaits_deferred
         };
         self.0.retain(|_, queue| {
             while let Some(held) = queue.pop_front_if(is_ready) {

@@ -8,11 +8,12 @@ use std::{
 
 use bytes::Bytes;
 use pontoon_kv::{
-    ClusterTime, Index, NodeId,
+    ClusterTime, Command, Index, NodeId,
     mutants::{Mutant, planted},
 };
 
 use super::{
+    deferred_writes::DeferredWrites,
     held_reads::HeldReads,
     pending_writes::{Horizon, KeyHash, key_hashes},
 };
@@ -110,6 +111,7 @@ pub(crate) struct Reads {
     stuck_floor: Index,
     /// The pending writes that the reads in `waiting` and `rounds` must see. Most have none.
     awaited: BTreeMap<Ticket, Horizon>,
+    pub(super) deferred: DeferredWrites,
     held: HeldReads,
     confirmed: BTreeMap<Index, Vec<Read>>,
     /// The start and the read index of the newest answered round.
@@ -148,6 +150,11 @@ impl Reads {
             self.awaited.insert(read.ticket, awaited);
         }
         self.push(Read { follows_writes: true, ..read });
+    }
+
+    /// Makes reads wait for a write that the log has deferred.
+    pub(crate) fn on_deferred(&mut self, connection: u32, command: &Command) {
+        self.deferred.add(connection, command, self.uptime_us);
     }
 
     /// Returns the keys whose pending writes matter to the next round.
@@ -289,7 +296,7 @@ impl Reads {
                 }
             }
         }
-        if !self.awaited.is_empty() || !self.held.is_empty() {
+        if !self.awaited.is_empty() || !self.held.is_empty() || !self.deferred.is_empty() {
             round.reads = self.hold(round.reads, index);
         }
         if !round.reads.is_empty() {
@@ -303,7 +310,7 @@ impl Reads {
         let mut others = Vec::with_capacity(reads.len());
         for read in reads {
             match self.awaited.remove(&read.ticket) {
-                None if !self.held.blocks(&read) => others.push(read),
+                None if !self.held.blocks(&read) && !self.deferred.blocks(&read) => others.push(read),
                 awaited => self.held.push(read, index, awaited.unwrap_or_default(), self.uptime_us),
             }
         }
@@ -312,8 +319,11 @@ impl Reads {
 
     /// Passes the held reads whose wait is over on to [`take_ready`](Self::take_ready).
     pub(super) fn release_held(&mut self, reached: Horizon, committed: Index) {
+        if !self.deferred.is_empty() {
+            self.deferred.on_progress(reached, self.uptime_us);
+        }
         if !self.held.is_empty() {
-            let ready = self.held.take_ready(reached, committed, self.uptime_us);
+            let ready = self.held.take_ready(reached, committed, &self.deferred, self.uptime_us);
             append(self.confirmed.entry(reached.applied).or_default(), ready);
         }
     }

@@ -1,7 +1,7 @@
 //! Applies the rules by which a [follower commits by itself](crate::follower_commit).
 
 use pontoon_kv::{
-    Index, Term,
+    Change, Index, Term,
     mutants::{Mutant, planted},
 };
 use raft::StateRole;
@@ -23,7 +23,9 @@ impl Replica {
         for (index, follower) in self.commit_notifier.awaited(synced) {
             let is_news = index > committed.max(self.announcements.sent_to(term, follower));
             let is_quorum = || raft.prs().has_quorum(&[raft.id, follower.0].into_iter().collect());
-            if is_news && (is_quorum() || planted(Mutant::AnnouncesWithoutQuorum)) {
+            // A listener that has died would never lower its floor.
+            let is_alive = || self.leadership.is_responsive(follower, self.now);
+            if is_news && (is_quorum() || planted(Mutant::AnnouncesWithoutQuorum)) && is_alive() {
                 self.announcements.on_sent(term, follower, synced);
                 let message = Message::new(MessageKind::Synced, self.config.node, follower);
                 self.messages.push(Message { term, index: synced, ..message });
@@ -90,6 +92,10 @@ impl Replica {
         let term = raft.term;
         let announced = self.announcements.received(Term(term));
         if raft.state != StateRole::Follower || announced.0 <= raft.raft_log.committed {
+            return;
+        }
+        // Servers look up users and settings without a read index, so the leader must be first.
+        if self.requests.has_change(Change::changes_metadata) {
             return;
         }
         let synced = if planted(Mutant::FollowerCommitsUnsynced) {

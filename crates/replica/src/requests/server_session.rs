@@ -314,6 +314,11 @@ impl ServerSession {
         }
     }
 
+    pub(crate) fn command(&self, seq: Seq) -> Option<(Sender, &Command)> {
+        let write = &self.writes[self.position(seq)?];
+        Some((write.sender, &write.command))
+    }
+
     fn position(&self, seq: Seq) -> Option<usize> {
         // The numbers are consecutive, unless a write has ended out of order.
         let distance = seq.0.wrapping_sub(self.writes.front()?.seq) as usize;
