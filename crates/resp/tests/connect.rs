@@ -96,7 +96,7 @@ fn slow_lookups_are_shared_and_bridged_by_the_previous_answer() {
     });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let reach = |limit| runtime.block_on(SLOW.connect("db:1", limit, LONG))?.peer_addr();
-    let [(_first, old), (_second, new)] = [listen(), listen()];
+    let [(first, old), (_second, new)] = [listen(), listen()];
 
     let mut silence = ANSWER.lock().unwrap();
     SLOW.prefetch("db:1");
@@ -112,5 +112,13 @@ fn slow_lookups_are_shared_and_bridged_by_the_previous_answer() {
     assert_eq!(reach(LONG).unwrap(), old);
     *silence = vec![new];
     drop(silence);
-    assert!((0..100_000).any(|_| reach(LONG).unwrap() == new), "a changed name is followed");
+    // The old address's queue must not fill up, however long the lookup takes.
+    let is_new = |_| {
+        let reached = reach(LONG).unwrap();
+        if reached == old {
+            first.accept().unwrap();
+        }
+        reached == new
+    };
+    assert!((0..100_000).any(is_new), "a changed name is followed");
 }
