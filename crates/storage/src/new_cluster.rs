@@ -277,6 +277,17 @@ impl Restoring {
     }
 }
 
+/// Returns the generation of a recovery at this time that must outrank `latest`.
+///
+/// Its lowest bits are the time even if `latest` comes from a clock that was ahead, because merely
+/// counting on from there wouldn't order two recoveries of the same data.
+fn generation_after(latest: Generation, now_ms: u64) -> Generation {
+    const ERA: u64 = 1 << 42;
+    let in_same_era = latest.0 / ERA * ERA + now_ms;
+    let is_ahead = latest.0 > in_same_era + SKEW_MS_MAX;
+    Generation(if is_ahead { in_same_era + ERA } else { in_same_era.max(latest.0 + 1) })
+}
+
 fn last_unix_ms(machine: &Machine<StateStore>) -> Result<u64, StoreError> {
     Ok(ClockState::load(machine.store())?.unix_ms(machine.applied().clock))
 }
@@ -441,7 +452,7 @@ impl NewCluster {
             return Err(Error::ClockBehind { behind_s: (last_unix_ms - now_ms) / 1000, now_ms });
         }
         let begin = if rejoins { Machine::rejoin_cluster } else { Machine::begin_cluster };
-        let generation = Generation(now_ms.max(generation.0 + 1));
+        let generation = generation_after(generation.max(machine.members().generation()), now_ms);
         let time = RecoveryTime { age_ms: now_ms.saturating_sub(last_unix_ms), generation, reached };
         let node = begin(&mut machine, id, slots, pins, time)?;
         let cluster_id = machine.members().cluster.id;

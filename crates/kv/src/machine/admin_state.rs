@@ -7,13 +7,13 @@ use super::{Machine, entry_applier::unreadable};
 use crate::{
     Applied, Entry, Levels, MemStore, Proposal, Proposals, Reader, StoreError,
     store::layout::{
-        CLUSTER, CONSISTENCY, FORMER_MEMBERS, IMPORT, LATEST_CALLS, MEMBER, METADATA, SETTING, SHARD, SLOTS,
-        SPLIT, SYSTEM, USER,
+        CLUSTER, CONSISTENCY, FORMER_MEMBERS, IMPORT, LATEST_CALLS, LINEAGE, MEMBER, METADATA, SETTING,
+        SHARD, SLOTS, SPLIT, SYSTEM, USER,
     },
 };
 
 /// The system records that administrative changes depend on.
-const KINDS: [u8; 12] = [
+const KINDS: [u8; 13] = [
     FORMER_MEMBERS,
     MEMBER,
     USER,
@@ -26,6 +26,7 @@ const KINDS: [u8; 12] = [
     METADATA,
     LATEST_CALLS,
     CONSISTENCY,
+    LINEAGE,
 ];
 
 /// The administrative part of a state.

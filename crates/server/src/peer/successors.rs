@@ -109,15 +109,15 @@ async fn answers_at(context: &Context, address: &str, source: Source) -> bool {
     }
 }
 
-/// If the generations don't tell, the server that has taken the other's place is the later one.
+/// If the generations don't tell, the copy that is serving in the other's place is the later one.
 fn is_successor(theirs: Place, own: Place, source: Source) -> bool {
     let latest = UNIX_EPOCH.elapsed().unwrap_or_default() + SKEW_MAX;
     let is_later = theirs.supersedes(own, Generation(latest.as_millis() as u64));
     match source {
-        Source::Member => is_later.unwrap_or(true),
+        Source::Member => is_later.unwrap_or(theirs.is_serving),
         // A single shard that has a new id by mistake must not stop the others.
         Source::OtherShard => {
-            is_later.unwrap_or(true) && theirs.is_whole && theirs.cluster_id != own.cluster_id
+            is_later.unwrap_or(theirs.is_serving) && theirs.is_whole && theirs.cluster_id != own.cluster_id
         }
         Source::Contact => is_later.unwrap_or(false),
     }
