@@ -282,6 +282,23 @@ fn a_restore_supersedes_a_recovery_whose_clock_was_ahead() {
     cluster.kill(1);
     cluster.spawn(1, &["--peers", &peers]);
     set(&cluster, 1, "still serving");
+
+    // An old server that is by itself at a member's address stops nobody.
+    (2..=3).for_each(|id| cluster.kill(id));
+    std::fs::rename(cluster.data(3), cluster.path("old")).unwrap();
+    cluster.delete_data(2);
+    let first = format!("127.0.0.1:{}", cluster.peer_port(1));
+    (2..=3).for_each(|id| cluster.spawn(id, &["--join", &first]));
+    cluster.await_voters(1, &[2, 3, 4]);
+    cluster.kill(3);
+    cluster.delete_data(3);
+    std::fs::rename(cluster.path("old"), cluster.data(3)).unwrap();
+    cluster.spawn(3, &[]);
+    assert_stops(&cluster, &[3]);
+    // A starting server asks at that address before it serves.
+    cluster.kill(2);
+    cluster.spawn(2, &[]);
+    set(&cluster, 2, "still serving");
 }
 
 #[test]
@@ -329,7 +346,27 @@ fn a_restarted_proxy_does_not_go_back_while_it_reaches_only_the_old_servers() {
     // A proxy that has never seen the successor can't know better.
     assert_reads(&Proxy::start(&cluster, &flags[..4]), "original");
     let reply = proxy.connect().try_call(&["GET", KEY]);
-    assert!(matches!(reply, Some(Reply::Error(_))), "{reply:?}");
+    assert!(matches!(&reply, Some(Reply::Error(error)) if error.contains(".generations")), "{reply:?}");
+    drop(proxy);
+    // One with other servers may have been a drill's.
+    let only_old = cluster.address(2);
+    assert_reads(&Proxy::start(&cluster, &["--servers", &only_old, "--listen", &listen]), "original");
+    let proxy = Proxy::start(&cluster, &flags);
     [1, 3].into_iter().for_each(|id| cluster.spawn(id, &[]));
     assert_reads(&proxy, "recovered");
+}
+
+#[test]
+fn recoveries_keep_their_order_after_one_whose_clock_was_ahead() {
+    let mut cluster = start(1, 4);
+    set(&cluster, 1, "original");
+    cluster.kill(1);
+    let generation = |from, to, flags: &[&str]| {
+        let data = cluster.data(to);
+        recover(&cluster.data(from), &[&["--data", name(&data)], flags].concat()).expect(0, &[]);
+        word_after(&run(&["inspect", name(&data)]), "generation").parse::<u64>().unwrap()
+    };
+    let generations =
+        [generation(1, 2, &["--supersede", "4000000000000:0"]), generation(2, 3, &[]), generation(2, 4, &[])];
+    assert!(generations.is_sorted_by(|earlier, later| earlier < later), "{generations:?}");
 }

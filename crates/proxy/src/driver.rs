@@ -237,7 +237,9 @@ impl Proxy {
             if let Some(port) = admin {
                 spawn_local(admin::serve(admin::register(port)?, proxy.clone()));
             }
-            let generations = journals.clone().map(GenerationFile::new);
+            let generations = journals
+                .clone()
+                .map(|directory| GenerationFile::new(directory, &proxy.settings.clerk.servers));
             let upkeep = journals.map(|directory| spawn_local(proxy.clone().maintain_journals(directory)));
             let stop = async {
                 stop.await;

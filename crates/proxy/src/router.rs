@@ -10,7 +10,7 @@ mod recovery;
 mod report;
 mod shard;
 
-use std::{collections::BTreeMap, iter, mem, time::Duration};
+use std::{collections::BTreeMap, iter, mem, path::PathBuf, time::Duration};
 
 use pontoon_clerk::{
     ClerkOptions,
@@ -51,6 +51,8 @@ pub struct Router {
     /// Proves to a server that a connection belongs to this proxy, and so may use its sessions.
     pub(crate) secret: String,
     pub(crate) journal: Journal,
+    /// The file from which the proxy has learned of an earlier process's recovered shards, if any.
+    pub(crate) generations_file: Option<PathBuf>,
     recovery: Recovery,
     /// Whether the proxy needs a password. If it doesn't, neither do its clients.
     pub(crate) has_password: bool,
@@ -115,6 +117,7 @@ impl Router {
             name: "proxy".to_string(),
             secret: format!("{secret:x}"),
             journal: Journal::new(secret),
+            generations_file: None,
             recovery: Recovery::Done,
             has_password: options.current_password().is_some(),
             logins: Logins::default(),

@@ -364,7 +364,6 @@ fn a_later_generation_that_a_serving_shard_does_not_know_is_a_drill() {
     let mut script = Script::with(&["a:1", "y:1"], None);
     script.has_split = true;
     script.pass(5000);
-    script.connect(1);
     script.profile("y").generation = 7;
     script.set(&["y"], Server::Serves(Role::Leader));
     script.pass(20_000);

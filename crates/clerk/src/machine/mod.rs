@@ -53,7 +53,7 @@ use pontoon_resp::{
 use crate::ClerkError;
 
 pub use disposition::Disposition;
-pub use pool::{Endpoint, Event, Pool};
+pub use pool::{Endpoint, Event, Pool, SUPERSEDED};
 pub use routing::ClerkMachine;
 pub use wire_request::WireRequest;
 

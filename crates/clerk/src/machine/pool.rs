@@ -21,6 +21,7 @@ use pontoon_resp::{
     cluster::{ShardId, Shards},
 };
 
+pub use self::identity::SUPERSEDED;
 use self::{
     identity::{Identity, Witness},
     members::MemberList,

@@ -2,30 +2,31 @@
 //! go back to the old servers while it can reach only those.
 //!
 //! Each line of the file has a shard and a generation. Proxies only append, so those on one address
-//! can share it.
+//! can share it. It belongs to one list of servers, because a drill has the same cluster id.
 
 use std::{
     collections::BTreeMap,
     io::{self, Read, Write},
+    path::PathBuf,
 };
 
 use pontoon_resp::cluster::ShardId;
 use tokio::time::Instant;
-use tracing::info;
 
 use super::{CHECK_INTERVAL, journal_directory::JournalDirectory};
 use crate::Router;
 
 pub(super) struct GenerationFile {
     directory: JournalDirectory,
+    servers: String,
     known: BTreeMap<ShardId, u64>,
     /// When the file was last read. It may be deleted at any time.
     read_at: Option<Instant>,
 }
 
 impl GenerationFile {
-    pub(super) fn new(directory: JournalDirectory) -> GenerationFile {
-        GenerationFile { directory, known: BTreeMap::new(), read_at: None }
+    pub(super) fn new(directory: JournalDirectory, servers: &[String]) -> GenerationFile {
+        GenerationFile { directory, servers: servers.join(","), known: BTreeMap::new(), read_at: None }
     }
 
     /// Gives the router and the file each other's generations. Call this after the router's steps,
@@ -41,33 +42,32 @@ impl GenerationFile {
         if is_due {
             self.read_at = Some(Instant::now());
             // The journal reports the directory's errors.
-            drop(self.merge_file(cluster));
+            if let Ok(Some(path)) = self.merge_file(&format!("{cluster} {}", self.servers)) {
+                router.generations_file = Some(path);
+            }
         }
         for (shard, generation) in &self.known {
             router.raise_generation(*shard, *generation);
         }
     }
 
-    fn merge_file(&mut self, cluster: &str) -> io::Result<()> {
-        let (mut file, path) = self.directory.open_generations(cluster, !self.known.is_empty())?;
+    /// Returns the file's path if it had news.
+    fn merge_file(&mut self, owner: &str) -> io::Result<Option<PathBuf>> {
+        let (mut file, path) = self.directory.open_generations(owner, !self.known.is_empty())?;
         let mut text = String::new();
         file.read_to_string(&mut text)?;
         let mut stored = BTreeMap::new();
+        let mut has_news = false;
         for (shard, generation) in text.lines().filter_map(parse) {
             raise(&mut stored, shard, generation);
-        }
-        for (&shard, &generation) in &stored {
-            if raise(&mut self.known, shard, generation) {
-                let path = path.display();
-                info!(%shard, generation, %path, "refusing the servers from before a recovery that this file records");
-            }
+            has_news |= raise(&mut self.known, shard, generation);
         }
         for (shard, generation) in self.known.iter().filter(|(shard, known)| stored.get(shard) < Some(known))
         {
             // The line before may be incomplete.
             file.write_all(format!("\n{shard} {generation}").as_bytes())?;
         }
-        Ok(())
+        Ok(has_news.then_some(path))
     }
 }
 

@@ -83,9 +83,9 @@ impl JournalDirectory {
         Err(io::Error::other(format!("{FILES_MAX} proxies are already listening on this address")))
     }
 
-    /// Opens a cluster's [generations](super::generations) for appending, and returns their path too.
-    pub(super) fn open_generations(&self, cluster_id: &str, creates: bool) -> io::Result<(File, PathBuf)> {
-        let name = format!("{}{:016x}.generations", self.prefix, xxh3_64(cluster_id.as_bytes()));
+    /// Opens an owner's [generations](super::generations) for appending, and returns their path too.
+    pub(super) fn open_generations(&self, owner: &str, creates: bool) -> io::Result<(File, PathBuf)> {
+        let name = format!("{}{:016x}.generations", self.prefix, xxh3_64(owner.as_bytes()));
         let flags = if creates { OFlag::O_APPEND | OFlag::O_CREAT } else { OFlag::O_APPEND };
         Ok((open_file(&self.open()?, &name, flags)?, self.path.join(name)))
     }

@@ -86,7 +86,12 @@ impl Router {
             let error = self.map_error.as_ref().filter(|_| self.has_unknown_child(shard))?;
             Some(format!("the shard was split, but the proxy can't read the shard map: {error}"))
         });
-        problem.map(|problem| named(shard, problem))
+        let mut problem = named(shard, problem?);
+        if let Some(file) = self.generations_file.as_ref().filter(|_| shard.refuses_predecessor()) {
+            problem +=
+                &format!("; if you have undone that recovery, stop this proxy and delete {}", file.display());
+        }
+        Some(problem)
     }
 
     /// Returns a warning if the proxy has no server to fail over to. Single-member shards are

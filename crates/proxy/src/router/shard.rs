@@ -20,7 +20,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use pontoon_clerk::{
     ClerkOptions, Reply,
-    machine::{ConnectionId, Disposition, Event, Input, Pool, WireRequest},
+    machine::{ConnectionId, Disposition, Event, Input, Pool, SUPERSEDED, WireRequest},
 };
 use pontoon_connection::protocol::{
     Announcement, ApplyState, CredentialStatus, Notice, PROXY, REQUEUES_NON_BLOCKING_POPS, Role,
@@ -208,6 +208,11 @@ impl Shard {
     /// Whether a server has answered a heartbeat recently.
     pub(super) fn is_serving(&self, now: Duration) -> bool {
         self.has_served() && !self.is_stalled(now)
+    }
+
+    /// Whether the proxy knows of a later generation than one of the shard's servers has.
+    pub(super) fn refuses_predecessor(&self) -> bool {
+        self.pool.failures().any(|(_, reason)| reason == SUPERSEDED)
     }
 
     /// The latest known generation.

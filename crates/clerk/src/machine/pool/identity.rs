@@ -18,7 +18,8 @@ use super::{
 };
 use crate::machine::{ConnectionId, Disposition};
 
-pub(super) const SUPERSEDED: &str = "a later recovery or restore has superseded the server";
+/// The reason why a pool refuses a server of an earlier generation.
+pub const SUPERSEDED: &str = "a later recovery or restore has superseded the server";
 
 #[derive(Debug)]
 pub(super) enum Identity {
