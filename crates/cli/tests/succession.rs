@@ -350,7 +350,7 @@ fn a_restarted_proxy_does_not_go_back_while_it_reaches_only_the_old_servers() {
     drop(proxy);
     // One with other servers may have been a drill's.
     let only_old = cluster.address(2);
-    assert_reads(&Proxy::start(&cluster, &["--servers", &only_old, "--listen", &listen]), "original");
+    assert_reads(&Proxy::start(&cluster, &[&["--servers", &only_old], &flags[2..]].concat()), "original");
     let proxy = Proxy::start(&cluster, &flags);
     [1, 3].into_iter().for_each(|id| cluster.spawn(id, &[]));
     assert_reads(&proxy, "recovered");

@@ -3,7 +3,7 @@
 use std::{
     fs,
     ops::RangeInclusive,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
     thread,
 };
 
@@ -271,35 +271,33 @@ fn entries_can_be_read_while_files_are_purged() {
     let directory = Directory::new();
     let log = open(directory.path());
     write(&log, append(entries(1..=20, 1, 1000)));
-    let stop = AtomicBool::new(false);
+    let (stop, reads) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
-        let (log, stop) = (&log, &stop);
-        let readers: Vec<_> = (0..2)
-            .map(|_| {
-                scope.spawn(move || {
-                    let mut read = 0;
-                    while !stop.load(Ordering::Relaxed) {
-                        let low = Index(log.trimmed(GROUP).0.0 + 1);
-                        for entry in log.read(GROUP, low, Index(u64::MAX), 20_000).expect("the log reads") {
-                            assert_eq!(entry, self::entry(entry.index.0, 1, 1000));
-                            read += 1;
-                        }
-                    }
-                    read
-                })
-            })
-            .collect();
+        let read = || {
+            while !stop.load(Ordering::Relaxed) {
+                let low = Index(log.trimmed(GROUP).0.0 + 1);
+                for entry in log.read(GROUP, low, Index(u64::MAX), 20_000).expect("the log reads") {
+                    assert_eq!(entry, self::entry(entry.index.0, 1, 1000));
+                    reads.fetch_add(1, Ordering::Relaxed);
+                }
+            }
+        };
+        let readers = [scope.spawn(read), scope.spawn(read)];
         for index in 21..=1500 {
-            write(log, Persist { sync: index % 50 == 0, ..append(entries(index..=index, 1, 1000)) });
+            write(&log, Persist { sync: index % 50 == 0, ..append(entries(index..=index, 1, 1000)) });
             if index % 7 == 0 {
-                write(log, trim(index - 15, 1));
+                write(&log, trim(index - 15, 1));
                 log.purge().expect("the log purges");
+            }
+            // The readers must keep up, even on a busy machine. One that has ended has panicked.
+            while index % 50 == 0
+                && reads.swap(0, Ordering::Relaxed) == 0
+                && !readers.iter().any(thread::ScopedJoinHandle::is_finished)
+            {
+                thread::yield_now();
             }
         }
         stop.store(true, Ordering::Relaxed);
-        for reader in readers {
-            assert!(reader.join().expect("the reader ends") > 0, "nothing was read meanwhile");
-        }
     });
 }
 
