@@ -220,6 +220,7 @@ fn value(answer: Answer) -> Reply {
             | NotExecuted::TimedOut
             | NotExecuted::Refused(Refusal::SessionExists) => "NOREPLICAS",
             NotExecuted::Busy(_) => "TRYAGAIN",
+            NotExecuted::Rejoining => "NOTREADY",
             NotExecuted::Stopping | NotExecuted::OutOfService(_) => "READONLY",
             NotExecuted::Refused(Refusal::SessionUnknown) => "SESSIONEXPIRED",
             NotExecuted::Refused(Refusal::Stale) => "STALE",
