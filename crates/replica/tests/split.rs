@@ -154,6 +154,10 @@ impl Pair {
             Output::Persist(persist) => own.write(persist),
             Output::Apply(entries) => own.apply(&entries),
             Output::Answer(answers) => own.answers.extend(answers.into_iter().map(|(_, answer)| answer)),
+            Output::Read(reads) => {
+                let replies = reads.iter().map(|read| own.machine.read(&read.command).unwrap());
+                own.answers.extend(replies.map(Answer::Reply));
+            }
             other => panic!("{other:?}"),
         }
     }
@@ -226,6 +230,19 @@ fn a_held_write_waits_outside_of_the_log() {
     pair.request(NEW, "INCR a");
     pair.pass(1);
     assert_eq!(pair.0[NEW].answers, [Answer::Reply(Reply::Integer(2))]);
+}
+
+#[test]
+fn a_read_follows_an_earlier_write_into_the_child() {
+    let mut pair = Pair::cut();
+    pair.request(NEW, "INCR a");
+    let read = Request::Plain(command("EXISTS a"));
+    pair.0[NEW].replica.step(Input::Request(Ticket(2), Default::default(), read));
+    pair.0[PARENT].misses_gossip = false;
+    let stopped = pair.0[NEW].replica.gossip();
+    pair.0[PARENT].replica.step(Input::Gossip(stopped));
+    pair.pass(8);
+    assert_eq!(pair.0[NEW].answers, [1, 1].map(|count| Answer::Reply(Reply::Integer(count))));
 }
 
 #[test]

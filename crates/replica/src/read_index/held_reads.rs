@@ -74,6 +74,11 @@ impl HeldReads {
         ready
     }
 
+    /// Removes all reads, and returns each with what it was waiting for.
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = (Read, Horizon)> + use<> {
+        std::mem::take(&mut self.0).into_values().flatten().map(|held| (held.read, held.awaited))
+    }
+
     /// Removes the reads for which `is_meant` returns true.
     pub(super) fn take_if(&mut self, is_meant: impl Fn(&Read) -> bool) -> Vec<Read> {
         let mut taken = Vec::new();

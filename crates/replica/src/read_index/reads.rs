@@ -416,8 +416,12 @@ impl Reads {
         self.on_leader_changed(u64::MAX);
         self.newest = None;
         self.waiting.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
-        self.waiting.extend(self.held.take_if(|_| true));
-        self.awaited.clear();
+        for (read, awaited) in self.held.take_all() {
+            self.awaited.insert(read.ticket, awaited);
+            self.waiting.push(read);
+        }
+        // This member's own writes move along, but the indexes are those of the old log.
+        self.awaited.values_mut().for_each(|awaited| awaited.applied = Index(0));
     }
 
     /// Answers the clients that can't wait any longer. A read changes nothing, so it counts as not
