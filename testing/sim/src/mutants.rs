@@ -76,7 +76,7 @@ pub const CASES: &[(Mutant, Test, u64)] = &[
     (EmptyDiskAccepted, Test::Seeds, 100),
     (RemovedMemberHeard, Test::Seeds, 400),
     (OwnClockExpiresKeys, Test::Seeds, 20),
-    (UndoneExpiryRecorded, Test::Seeds, 20),
+    (UndoneExpiryRecorded, Test::Seeds, 100),
     (OverdueKeyUnrecorded, Test::Seeds, 20),
     (ExpiryStreamReplaced, Test::Seeds, 20),
     (OversizedDocumentStored, Test::Script(Script::Search), 1),
