@@ -15,7 +15,7 @@ PAGE, README = "bench/README.md", "README.md"
 
 # Build descriptions, keyed by the binary's directory.
 BUILDS = {
-    "pgo": "the packaged build, which uses profile-guided optimization. A `cargo install` build is slower",
+    "pgo": "the packaged build, which uses profile-guided optimization. A `cargo install` build reaches 75 to 90% of these rates",
     "dist": "`cargo build --profile dist`, which is more optimized than a `cargo install` build",
     "release": "a `cargo install` build",
 }
