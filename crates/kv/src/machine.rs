@@ -4,6 +4,7 @@ mod admin_state;
 pub(crate) mod applying;
 pub(crate) mod archive;
 pub mod consistency;
+mod deferred_writes;
 mod entry_applier;
 pub(crate) mod evictor;
 pub(crate) mod guard;
@@ -323,6 +324,12 @@ impl<S: Store> Machine<S> {
     /// The costly failures among this server's requests in the latest batch.
     pub fn costly_failures(&self) -> &[CostlyFailure] {
         &self.reports.costly_failures
+    }
+
+    /// The writes of all servers that were [deferred](crate::Refusal::Deferred) moments ago and haven't
+    /// run since, or `None` if the latest batch hasn't changed that list.
+    pub fn deferred_writes(&self) -> Option<Vec<Command>> {
+        self.reports.deferred_writes.news()
     }
 
     /// The work of each of this server's requests in the latest batch.

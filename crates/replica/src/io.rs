@@ -233,6 +233,9 @@ pub enum Input {
     /// The [costly failures](pontoon_kv::Machine::costly_failures) in a batch of entries. Report
     /// them before that batch's [`Input::Applied`].
     CostlyFailures(Vec<CostlyFailure>),
+    /// The [deferred writes](pontoon_kv::Machine::deferred_writes) after a batch of entries. Report
+    /// them before that batch's [`Input::Applied`].
+    DeferredWrites(Vec<Command>),
     /// The state machine has applied the entries of [`Output::Apply`] up to `index`.
     Applied {
         /// The last entry applied.

@@ -68,11 +68,8 @@ impl ReadIndex {
 
     /// Takes note of a client's command that has been queued for the log under this number.
     #[inline]
-    pub(crate) fn on_own_write(&mut self, connection: u32, number: u64, command: &Command, raft: &Raft) {
+    pub(crate) fn on_own_write(&mut self, number: u64, command: &Command, raft: &Raft) {
         self.pending_writes.add_own(number, command, next_index(raft));
-        if !self.reads.deferred.is_empty() {
-            self.reads.deferred.on_submitted(connection, number, command);
-        }
     }
 
     /// Returns the `context` of a proposal that this follower forwards. It saves the leader from

@@ -188,6 +188,7 @@ impl Replica {
             Input::Request(ticket, sender, request) => return self.on_request(ticket, sender, request),
             Input::ClientLeft(ticket) => self.requests.set_needs_outcome(ticket, false),
             Input::Persisted(number) => self.on_persisted(number),
+            Input::DeferredWrites(writes) => self.read_index.reads.on_deferred_writes(&writes),
             Input::CostlyFailures(failures) => self.requests.on_costly_failures(failures, self.now),
             Input::Applied { index, outcomes, next_work, has_overdue_keys, slow_steps } => {
                 self.on_applied(index, outcomes);

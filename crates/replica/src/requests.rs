@@ -165,10 +165,10 @@ impl Requests {
         self.session.newest(number)
     }
 
-    /// Returns the command that is waiting for this outcome, if it's one of this server's.
-    pub(crate) fn command_of(&self, key: WaitKey) -> Option<(Sender, &Command)> {
+    /// Returns who is waiting for this outcome, if it's that of one of this server's commands.
+    pub(crate) fn sender_of(&self, key: WaitKey) -> Option<Sender> {
         match key {
-            WaitKey::Server(session, seq) if Some(session) == self.session.id() => self.session.command(seq),
+            WaitKey::Server(session, seq) if Some(session) == self.session.id() => self.session.sender(seq),
             _ => None,
         }
     }

@@ -1,7 +1,7 @@
 //! A read waits for the writes of its keys that arrived before it. See [`script`] for the notation.
 
 use bytes::Bytes;
-use pontoon_kv::{Command, Guard, NodeId, Term};
+use pontoon_kv::{Command, Guard, NodeId, Seq, SessionId, Term, WriteId, WriteKind};
 use pontoon_replica::{Input, Message, MessageKind, Request, Sender, Ticket};
 
 use crate::script::{NOTHING, Script, command};
@@ -210,4 +210,39 @@ fn a_read_keeps_waiting_for_a_write_that_was_deferred() {
 fn a_read_stops_waiting_for_a_deferred_write_that_never_returns() {
     let lines = leader_with_deferred_write().pass(12);
     assert!(lines.contains(&"+10 4: 0".to_string()), "{lines:?}");
+}
+
+#[test]
+fn a_read_waits_for_a_write_that_was_deferred_for_another_server() {
+    let mut follower = Script::follower();
+    follower.applies_nothing = true;
+    follower.append(1, 1, 1);
+    // Both reads have their read index, and wait only for the entry.
+    for (ticket, read) in [(1, "EXISTS k"), (2, "EXISTS other")] {
+        follower.client(ticket, read);
+        assert_eq!(answer_round(&mut follower), NOTHING);
+    }
+    follower.replica.step(Input::DeferredWrites(vec![command("INCR k")]));
+    assert_eq!(answers(follower.catch_up()), NOTHING);
+    let mut lines = follower.step(Input::DeferredWrites(Vec::new()));
+    lines.retain(|line| line.contains(':'));
+    assert_eq!(lines, ["1: 0", "2: 0"]);
+}
+
+#[test]
+fn a_read_waits_for_a_proxys_write_behind_a_deferred_read() {
+    let mut leader = Script::leader(1);
+    leader.request(1, Request::OpenSession { random: 0, owner: Default::default() });
+    let session = SessionId(leader.replica.status().last.0 << 16);
+    leader.client(2, "SETRANGE large 40000 x");
+    let mut numbered = |seq: u64, ack, text| {
+        let kind = WriteKind::Ordered { after: Seq(seq - 1) };
+        let id = WriteId { session, seq: Seq(seq), ack: Seq(ack), kind, sender: Default::default() };
+        let sender = Sender { connection: 1, ..Sender::default() };
+        answers(leader.step(Input::Request(Ticket(3), sender, Request::WithId(id.into(), command(text)))))
+    };
+    assert_eq!(numbered(1, 1, "GET large"), ["3: not executed (Refused(Deferred))"]);
+    assert_eq!(numbered(2, 1, "INCR k"), ["3: not executed (Refused(OutsideWindow))"]);
+    assert_eq!(read(&mut leader, 4, 2, plain("EXISTS k")), NOTHING);
+    assert_eq!(answers(leader.client(5, "INCR k")), ["4: 1", "5: 1"]);
 }

@@ -173,6 +173,7 @@ impl EntryApplier<'_, '_> {
             if let Proposal::Server { session, seq, command, .. } = proposal {
                 let steps = self.state.usage.steps - steps_before;
                 self.slow_steps.count(command, steps, is_late, self.state);
+                self.reports.deferred_writes.on_outcome(command, &outcome, self.applied.clock);
                 if wanted && let Some(cost) = WriteCost::of(*session, *seq, command, steps) {
                     self.reports.write_costs.push(cost);
                 }

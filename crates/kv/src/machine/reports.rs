@@ -3,6 +3,7 @@
 
 use pontoon_resp::cluster::Pins;
 
+use super::deferred_writes::DeferredWrites;
 use crate::{Command, CostlyFailure, Database, Limit, Lookups, Outcome, WriteCost, exec::call::Budget};
 
 /// Counters since the machine was opened, which outlast the installation of a snapshot.
@@ -23,6 +24,8 @@ pub(super) struct Reports {
     pub(super) refusals: Vec<Limit>,
     pub(super) costly_failures: Vec<CostlyFailure>,
     pub(super) write_costs: Vec<WriteCost>,
+    /// Covers the requests of all servers.
+    pub(super) deferred_writes: DeferredWrites,
 }
 
 impl Reports {
@@ -31,6 +34,7 @@ impl Reports {
         self.refusals.clear();
         self.costly_failures.clear();
         self.write_costs.clear();
+        self.deferred_writes.begin_batch();
     }
 
     /// Records what one of this server's writes has noted in its budget.

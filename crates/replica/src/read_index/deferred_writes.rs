@@ -1,61 +1,56 @@
-//! The keys of this member's writes that the log has deferred along with a large trial read.
+//! The keys of the [writes that the log has deferred](pontoon_kv::Machine::deferred_writes).
 //!
-//! Such a write has ended without effect, and its connection submits it again after that read. It
-//! still arrived before the reads that were waiting for it, so they keep waiting.
+//! Such a write has ended without effect, and its connection submits it again after a large read.
+//! It still arrived before the reads that were waiting for it, so they keep waiting.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pontoon_kv::Command;
 
 use super::{
     held_reads::WAIT_US_MAX,
-    pending_writes::{Horizon, KEYS_MAX, KeyHash, key_hashes, written_key_hashes},
+    pending_writes::{KeyHash, key_hashes, written_key_hashes},
 };
 use crate::io::Read;
 
 #[derive(Default)]
-pub(super) struct DeferredWrites(BTreeMap<KeyHash, Deferred>);
-
-struct Deferred {
-    connection: u32,
-    /// The number under which the connection has submitted the write again.
-    number: Option<u64>,
-    /// The uptime at which the write is forgotten, because its client may have left.
+pub(super) struct DeferredWrites {
+    keys: BTreeSet<KeyHash>,
+    /// The uptime at which `keys` are forgotten. An idle state machine reports no changes.
     until_us: u64,
+    /// This member's connections that have had a request deferred, each until this uptime. A
+    /// deferred write may be waiting for their reads, so those never wait for one.
+    repeating: BTreeMap<u32, u64>,
 }
 
 impl DeferredWrites {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.keys.is_empty()
     }
 
-    pub(super) fn add(&mut self, connection: u32, command: &Command, uptime_us: u64) {
-        for key in written_key_hashes(command).take(KEYS_MAX.saturating_sub(self.0.len())) {
-            self.0.insert(key, Deferred { connection, number: None, until_us: uptime_us + WAIT_US_MAX });
+    pub(super) fn replace(&mut self, writes: &[Command], uptime_us: u64) {
+        self.keys = writes.iter().flat_map(written_key_hashes).collect();
+        self.until_us = uptime_us + WAIT_US_MAX;
+    }
+
+    pub(super) fn exempt(&mut self, connection: u32, uptime_us: u64) {
+        self.repeating.insert(connection, uptime_us + WAIT_US_MAX);
+    }
+
+    #[inline]
+    pub(super) fn on_clock(&mut self, uptime_us: u64) {
+        if !self.is_empty() && self.until_us <= uptime_us {
+            self.keys.clear();
+        }
+        if !self.repeating.is_empty() {
+            self.repeating.retain(|_, until_us| uptime_us < *until_us);
         }
     }
 
-    /// Takes note of a command that has been queued for the log under this number.
-    pub(super) fn on_submitted(&mut self, connection: u32, number: u64, command: &Command) {
-        for key in written_key_hashes(command) {
-            if let Some(write) = self.0.get_mut(&key).filter(|write| write.connection == connection) {
-                write.number = Some(number);
-            }
-        }
-    }
-
-    /// Forgets the writes that have ended again, or that take too long.
-    pub(super) fn on_progress(&mut self, reached: Horizon, uptime_us: u64) {
-        self.0.retain(|_, write| {
-            uptime_us < write.until_us && write.number.is_none_or(|number| reached.own_writes <= number)
-        });
-    }
-
-    /// Whether a read must wait. None does if a deferred write may be waiting for it.
     pub(super) fn blocks(&self, read: &Read) -> bool {
         !self.is_empty()
             && read.follows_writes
-            && key_hashes(&read.command).any(|key| self.0.contains_key(&key))
-            && self.0.values().all(|write| write.connection != read.connection)
+            && !self.repeating.contains_key(&read.connection)
+            && key_hashes(&read.command).any(|key| self.keys.contains(&key))
     }
 }

@@ -47,6 +47,12 @@ impl HeldReads {
         queue.push_back(Held { read, read_index, awaited, until_us: uptime_us + WAIT_US_MAX });
     }
 
+    /// Adds a read that precedes the held reads of its connection, and awaits no pending write.
+    pub(super) fn push_front(&mut self, read: Read, read_index: Index, uptime_us: u64) {
+        let (awaited, until_us) = (Horizon::default(), uptime_us + WAIT_US_MAX);
+        self.0.entry(read.connection).or_default().push_front(Held { read, read_index, awaited, until_us });
+    }
+
     /// Removes the reads that can be executed now.
     pub(super) fn take_ready(
         &mut self,

@@ -111,7 +111,7 @@ pub(crate) struct Reads {
     stuck_floor: Index,
     /// The pending writes that the reads in `waiting` and `rounds` must see. Most have none.
     awaited: BTreeMap<Ticket, Horizon>,
-    pub(super) deferred: DeferredWrites,
+    deferred: DeferredWrites,
     held: HeldReads,
     confirmed: BTreeMap<Index, Vec<Read>>,
     /// The start and the read index of the newest answered round.
@@ -152,9 +152,23 @@ impl Reads {
         self.push(Read { follows_writes: true, ..read });
     }
 
-    /// Makes reads wait for a write that the log has deferred.
-    pub(crate) fn on_deferred(&mut self, connection: u32, command: &Command) {
-        self.deferred.add(connection, command, self.uptime_us);
+    /// Makes reads wait for the writes that the log has deferred, even those reads that were only
+    /// waiting for the entry with the deferral.
+    pub(crate) fn on_deferred_writes(&mut self, writes: &[Command]) {
+        self.deferred.replace(writes, self.uptime_us);
+        if !self.deferred.is_empty() {
+            for (index, reads) in self.confirmed.iter_mut().rev() {
+                let followers: Vec<Read> = reads.extract_if(.., |read| read.follows_writes).collect();
+                for read in followers.into_iter().rev() {
+                    self.held.push_front(read, *index, self.uptime_us);
+                }
+            }
+        }
+    }
+
+    /// Takes note that the log has deferred a request of this connection.
+    pub(crate) fn on_deferred(&mut self, connection: u32) {
+        self.deferred.exempt(connection, self.uptime_us);
     }
 
     /// Returns the keys whose pending writes matter to the next round.
@@ -319,9 +333,7 @@ impl Reads {
 
     /// Passes the held reads whose wait is over on to [`take_ready`](Self::take_ready).
     pub(super) fn release_held(&mut self, reached: Horizon, committed: Index) {
-        if !self.deferred.is_empty() {
-            self.deferred.on_progress(reached, self.uptime_us);
-        }
+        self.deferred.on_clock(self.uptime_us);
         if !self.held.is_empty() {
             let ready = self.held.take_ready(reached, committed, &self.deferred, self.uptime_us);
             append(self.confirmed.entry(reached.applied).or_default(), ready);

@@ -166,7 +166,7 @@ impl Replica {
             Request::AwaitShards { patience_ms } => self.await_shards(ticket, patience_ms),
         }
         if let Some(command) = self.requests.newest_command(number) {
-            self.read_index.on_own_write(connection, number, command, &self.raft);
+            self.read_index.on_own_write(number, command, &self.raft);
         }
         Ok(())
     }
@@ -269,9 +269,9 @@ impl Replica {
     pub(super) fn on_applied(&mut self, index: Index, outcomes: Vec<(WaitKey, Outcome)>) {
         for (key, outcome) in outcomes {
             if matches!(outcome, Outcome::IdRefused(Refusal::Deferred))
-                && let Some((sender, command)) = self.requests.command_of(key)
+                && let Some(sender) = self.requests.sender_of(key)
             {
-                self.read_index.reads.on_deferred(sender.connection, command);
+                self.read_index.reads.on_deferred(sender.connection);
             }
             self.requests.on_outcome(key, outcome, &self.members, self.now, &mut self.answers);
         }

@@ -314,9 +314,8 @@ impl ServerSession {
         }
     }
 
-    pub(crate) fn command(&self, seq: Seq) -> Option<(Sender, &Command)> {
-        let write = &self.writes[self.position(seq)?];
-        Some((write.sender, &write.command))
+    pub(crate) fn sender(&self, seq: Seq) -> Option<Sender> {
+        Some(self.writes[self.position(seq)?].sender)
     }
 
     fn position(&self, seq: Seq) -> Option<usize> {

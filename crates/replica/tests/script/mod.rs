@@ -485,6 +485,9 @@ impl Script {
             let (index, next_work) = (self.machine.applied().index, self.machine.next_work());
             let slow_steps = self.machine.slow_steps();
             self.replica.step(Input::CostlyFailures(self.machine.costly_failures().to_vec()));
+            if let Some(writes) = self.machine.deferred_writes() {
+                self.replica.step(Input::DeferredWrites(writes));
+            }
             let has_overdue_keys = self.machine.has_overdue_keys();
             self.replica.step(Input::Applied { index, outcomes, next_work, has_overdue_keys, slow_steps });
             entries = &entries[entries.partition_point(|entry| entry.index <= index)..];

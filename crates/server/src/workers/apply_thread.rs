@@ -128,6 +128,9 @@ impl Applier {
                 self.core.metrics().limit_refusals.add(*limit);
             }
             self.report_costly_failures();
+            if let Some(writes) = self.machine.deferred_writes() {
+                self.core.blocking_submit(Input::DeferredWrites(writes));
+            }
             *self.core.metrics().lookups.lock() += self.machine.take_lookups();
             self.core.corrupt_keys().add(self.machine.take_corruption());
             self.state.disk().run(|| self.core.corrupt_keys().refresh(self.machine.store()))?;

@@ -240,6 +240,7 @@ impl World {
         let has_overdue_keys = process.machine.has_overdue_keys();
         let took_us = (process.machine.steps() - steps_before) * self.setup.step_ns / 1_000;
         let failures = process.machine.costly_failures().to_vec();
+        let deferred = process.machine.deferred_writes().map(Input::DeferredWrites);
         let shard = members.slots.shard();
         process.published.try_iter().for_each(|message| self.applications.on_executed(message, shard));
         if let Some(archive) = &mut self.archive
@@ -255,7 +256,8 @@ impl World {
         self.set_members(server, members);
         self.history.on_clock(shard, clock.0);
         let applied = Input::Applied { index, outcomes, next_work, has_overdue_keys, slow_steps };
-        let inputs = vec![Input::CostlyFailures(failures), applied];
+        let inputs =
+            deferred.into_iter().chain([Input::CostlyFailures(failures), applied]).collect::<Vec<_>>();
         if took_us > 0
             && let Some(process) = &mut self.nodes[server].process
         {
