@@ -4,13 +4,14 @@
 //! value and determines the next steps. Steps for many keys are pipelined together.
 
 pub(crate) mod bloom;
+pub(crate) mod json;
 pub(crate) mod streams;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_kv::{ValueType, bloom::Header, json};
+use pontoon_kv::{ValueType, bloom::Header};
 use pontoon_resp::{ErrorCode, Reply};
 
 use self::streams::{Facts, Group, Pending, StreamId};
@@ -40,8 +41,9 @@ pub(crate) enum Part {
         fields: Vec<(Bytes, i64)>,
         gone: Vec<Bytes>,
     },
-    /// A whole document, as canonical text.
-    Json(Vec<u8>),
+    /// A document's canonical text. It may have only some of the root's children, which follow this
+    /// many others.
+    Json(usize, Vec<u8>),
     BloomHeader(Header),
     /// The bytes of a Bloom filter's concatenated layers from this offset on, within one layer.
     BloomBits(u64, Bytes),
@@ -64,7 +66,7 @@ pub(crate) enum Step {
     },
     /// Reads a Kvrocks bitmap, which requires `GET`.
     Bitmap,
-    Json,
+    Json(json::Step),
     /// Reads a Bloom filter's header with the cursor 0, and its bits with the later cursors.
     Bloom {
         cursor: u64,
@@ -82,6 +84,8 @@ pub(crate) enum Step {
     },
     /// Reads a stream's metadata, followed by its groups, consumers and pending entries.
     Facts,
+    /// Like `Facts`, with a reply that has only one entry instead of two, but also the consumers.
+    FullFacts,
     Groups,
     Consumers {
         group: Bytes,
@@ -113,7 +117,7 @@ impl Step {
                 ValueType::Set => scan("SSCAN"),
                 ValueType::SortedSet => scan("ZSCAN"),
                 ValueType::Stream => vec![Step::Facts, Step::Entries { start: StreamId::ZERO }],
-                ValueType::Json => vec![Step::Json],
+                ValueType::Json => vec![Step::Json(json::Step::Whole)],
                 ValueType::Bloom => vec![Step::Bloom { cursor: 0 }],
             },
             ReportedType::Bitmap => vec![Step::Bitmap],
@@ -129,7 +133,7 @@ impl Step {
         match self {
             Step::Text { offset } => range("GETRANGE", *offset, text_bytes(*offset)),
             Step::Bitmap => on_key("GET", key, &[]),
-            Step::Json => on_key("JSON.GET", key, &[]),
+            Step::Json(step) => step.request(key, count),
             Step::Bloom { cursor } => on_key("BF.SCANDUMP", key, &[cursor.to_string().as_bytes()]),
             Step::List { start } => range("LRANGE", *start, count),
             Step::Scan { command, cursor } => on_key(command, key, &[cursor, b"COUNT", limit.as_bytes()]),
@@ -141,6 +145,7 @@ impl Step {
                 on_key("XRANGE", key, &[&start.text(), b"+", b"COUNT", limit.as_bytes()])
             }
             Step::Facts => on_key("XINFO STREAM", key, &[]),
+            Step::FullFacts => on_key("XINFO STREAM", key, &[b"FULL", b"COUNT", b"1"]),
             Step::Groups => on_key("XINFO GROUPS", key, &[]),
             Step::Consumers { group } => on_key("XINFO CONSUMERS", key, &[group]),
             Step::Pending { group, start } => {
@@ -149,8 +154,27 @@ impl Step {
         }
     }
 
-    /// Parses the reply to a request for `count` elements. Returns the part and the next steps.
-    fn on_reply(&self, reply: Reply, count: usize) -> Option<(Part, Vec<Step>)> {
+    /// Returns the step and the count that ask for less, after a request for `count` elements has
+    /// failed.
+    fn on_error(&self, error: &str, count: usize) -> Option<(Step, usize)> {
+        match self {
+            // A large document can also exceed the limits on a read's work and time.
+            Step::Json(json::Step::Whole) => Some((Step::Json(json::Step::Length), count)),
+            _ if !ErrorCode::ReplyTooLarge.begins(error) => None,
+            Step::Facts => Some((Step::FullFacts, count)),
+            Step::List { .. }
+            | Step::Scan { .. }
+            | Step::Entries { .. }
+            | Step::Pending { .. }
+            | Step::Json(json::Step::Elements { .. } | json::Step::Members { .. }) => {
+                (count > 1).then(|| (self.clone(), count.div_ceil(8)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Parses the reply to a request for `count` elements. Returns any part, and the next steps.
+    fn on_reply(&self, reply: Reply, count: usize) -> Option<(Option<Part>, Vec<Step>)> {
         let mut next = Vec::new();
         let part = match self {
             Step::Text { offset } => {
@@ -160,8 +184,10 @@ impl Step {
                 Part::Text(*offset, bytes)
             }
             Step::Bitmap => Part::Text(0, text(reply)?),
-            Step::Json => json::canonical(&text(reply)?)
-                .map_or_else(|error| Part::Failed(error.to_string()), Part::Json),
+            Step::Json(step) => {
+                let (part, next) = step.on_reply(reply, count)?;
+                return Some((part, Vec::from_iter(next.map(Step::Json))));
+            }
             Step::Bloom { cursor } => {
                 let [Reply::Integer(end @ 0..), chunk] = &array(reply)?[..] else { return None };
                 let chunk = text(chunk.clone()).unwrap_or_default();
@@ -169,7 +195,7 @@ impl Step {
                 let (part, expected_end) = match cursor.checked_sub(1) {
                     None => match Header::parse(&chunk) {
                         Ok(header) => (Part::BloomHeader(header), 1),
-                        Err(invalid) => return Some((Part::Failed(format!("it's {invalid}")), next)),
+                        Err(invalid) => return Some((Some(Part::Failed(format!("it's {invalid}"))), next)),
                     },
                     Some(offset) if chunk.is_empty() => (Part::BloomBits(offset, chunk), 0),
                     Some(offset) => (Part::BloomBits(offset, chunk.clone()), cursor + chunk.len() as u64),
@@ -188,10 +214,8 @@ impl Step {
             }
             Step::Scan { command, .. } => {
                 let (cursor, elements) = scanned(reply)?;
-                if *command == "HSCAN" && !elements.is_empty() {
-                    // Copies, because a slice would keep the values in memory.
-                    let fields = elements.iter().step_by(2).map(|field| Bytes::copy_from_slice(field));
-                    next.push(Step::FieldExpiries(fields.collect()));
+                if *command == "HSCAN" {
+                    next.extend(field_expiries(&elements));
                 }
                 next.extend(cursor.map(|cursor| Step::Scan { command, cursor }));
                 Part::Elements(elements)
@@ -214,7 +238,7 @@ impl Step {
                 next.extend(start.map(|start| Step::Entries { start }));
                 Part::Entries(entries)
             }
-            Step::Facts => {
+            Step::Facts | Step::FullFacts => {
                 next.push(Step::Groups);
                 Part::Facts(Facts::parse(reply)?)
             }
@@ -234,8 +258,28 @@ impl Step {
                 Part::Pending(group.clone(), pending)
             }
         };
-        Some((part, next))
+        Some((Some(part), next))
     }
+}
+
+/// Returns the steps that read the expiries of a page of fields and values. The fields may be too
+/// long for one request.
+fn field_expiries(pairs: &[Bytes]) -> impl Iterator<Item = Step> {
+    let mut requests: Vec<Vec<Bytes>> = Vec::new();
+    let mut bytes = 0;
+    for field in pairs.iter().step_by(2) {
+        bytes += field.len();
+        // A copy, because a slice would keep the values in memory.
+        let field = Bytes::copy_from_slice(field);
+        match requests.last_mut() {
+            Some(fields) if bytes <= PAGE_BYTES => fields.push(field),
+            _ => {
+                bytes = field.len();
+                requests.push(vec![field]);
+            }
+        }
+    }
+    requests.into_iter().map(Step::FieldExpiries)
 }
 
 fn text_bytes(offset: usize) -> usize {
@@ -248,6 +292,7 @@ impl Part {
         let bytes: usize = match self {
             Part::Elements(elements) => elements.iter().map(Bytes::len).sum(),
             Part::Entries(entries) => entries.iter().flat_map(|(_, fields)| fields).map(Bytes::len).sum(),
+            Part::Json(_, text) => text.len(),
             Part::Pending(..) => 0,
             _ => return count,
         };
@@ -264,7 +309,8 @@ pub(crate) fn read(
     mut visit: impl FnMut(usize, Part) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     // A document comes in one reply of any size.
-    let first = |(key, step)| Task { key, is_first: !matches!(step, Step::Json), step, count: FIRST_COUNT };
+    let first =
+        |(key, step)| Task { key, is_first: !matches!(step, Step::Json(_)), step, count: FIRST_COUNT };
     let mut tasks: VecDeque<Task> = steps.into_iter().map(first).collect();
     let has_field_expiries = reader.has_field_expiries;
     while !tasks.is_empty() {
@@ -279,16 +325,18 @@ pub(crate) fn read(
         reader.pipeline(requests, |index, reply| {
             let Task { key, ref step, count, is_first } = sent[index];
             let (part, next) = match reply {
-                // Pontoon limits the size of a reply.
-                Reply::Error(error) if count > 1 && ErrorCode::ReplyTooLarge.begins(&error) => {
-                    tasks.push_back(Task { key, step: step.clone(), count: count / 2, is_first: false });
-                    return Ok(());
-                }
-                Reply::Error(error) => (Part::Failed(error.into_owned()), Vec::new()),
+                Reply::Error(error) => match step.on_error(&error, count) {
+                    Some((step, count)) => {
+                        tasks.push_back(Task { key, step, count, is_first: false });
+                        return Ok(());
+                    }
+                    None => (Some(Part::Failed(error.into_owned())), Vec::new()),
+                },
                 reply => step.on_reply(reply, count).unwrap_or_else(|| {
-                    (Part::Failed("the reply has an unexpected form".to_string()), Vec::new())
+                    (Some(Part::Failed("the reply has an unexpected form".to_string())), Vec::new())
                 }),
             };
+            let count = part.as_ref().map_or(count, |part| part.next_count(count));
             for step in next {
                 let is_first = match step {
                     Step::FieldExpiries(_) if !has_field_expiries => continue,
@@ -299,9 +347,9 @@ pub(crate) fn read(
                     | Step::Entries { .. } => false,
                     _ => is_first,
                 };
-                tasks.push_back(Task { key, step, count: part.next_count(count), is_first });
+                tasks.push_back(Task { key, step, count, is_first });
             }
-            visit(key, part)
+            part.map_or(Ok(()), |part| visit(key, part))
         })?;
     }
     Ok(())

@@ -5,6 +5,7 @@
 //! writes.
 
 mod indexes;
+mod json;
 mod streams;
 mod writes;
 
@@ -46,6 +47,11 @@ const COMMAND_BYTES: usize = 512 << 10;
 /// A sink for the commands that recreate keys. Implementations must preserve their order.
 pub(crate) trait Commands {
     fn put(&mut self, request: Words) -> Result<(), Failure>;
+
+    /// Whether the payload of a `RESTORE` may have any size, because an import will split it.
+    fn splits_payloads(&self) -> bool {
+        false
+    }
 }
 
 /// Reads keys of the source's selected database.
@@ -67,6 +73,10 @@ impl Commands for CommandFile<'_> {
         self.encoded.clear();
         encode_request(&request, &mut self.encoded);
         self.out.write_all(&self.encoded).map_err(cannot_write)
+    }
+
+    fn splits_payloads(&self) -> bool {
+        true
     }
 }
 
@@ -367,7 +377,7 @@ fn put_part(
     match part {
         Part::Text(0, bytes) => commands.put(on_key("SET", key, &[&bytes])),
         Part::Text(offset, bytes) => extend_text(commands, key, offset, &bytes),
-        Part::Json(text) => commands.put(on_key("RESTORE", key, &[b"0", &rdb::json_payload(&text)])),
+        Part::Json(start, text) => json::put(commands, key, start, &text),
         Part::BloomHeader(header) => commands.put(pages::bloom::create(key, &header)),
         Part::BloomBits(offset, bytes) => {
             pages::bloom::load(key, offset, &bytes).try_for_each(|words| commands.put(words))

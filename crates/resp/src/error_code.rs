@@ -154,7 +154,7 @@ impl ErrorCode {
     pub fn of(text: &str) -> Option<ErrorCode> {
         let fits = |code: &ErrorCode| {
             let rest = text.strip_prefix(code.as_str());
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', ':', ';']))
+            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', ',', ':', ';']))
         };
         ErrorCode::ALL.iter().copied().filter(fits).max_by_key(|code| code.as_str().len())
     }
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn each_code_is_parsed_from_its_own_text() {
         for code in ErrorCode::ALL {
-            for rest in ["", " and more", ": why"] {
+            for rest in ["", " and more", ", so", ": why"] {
                 assert_eq!(ErrorCode::of(&format!("{code}{rest}")), Some(*code));
             }
         }

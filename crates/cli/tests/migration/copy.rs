@@ -58,6 +58,23 @@ fn keys_of_all_types_and_sizes_reach_their_shards() {
 }
 
 #[test]
+fn values_that_exceed_a_reply_of_the_source_are_copied_and_compared() {
+    // The target has the memory to send them whole, so `compare` gets different pages from it.
+    let [source, target] = ["256MiB", "2GiB"].map(|bytes| Cluster::start(1, &["--memory-bytes", bytes]));
+    let mut client = source.connect(1);
+    run(&mut client, "CONFIG SET value-bytes-max 4194304; JSON.SET document $ {}");
+    let element = format!("\"{}\"", "x".repeat(4_000_000));
+    for number in 0..19 {
+        run(&mut client, &format!("RPUSH list {number}{element}; JSON.SET document $.m{number} {element}"));
+    }
+    for read in ["LRANGE list 0 63", "JSON.GET document"] {
+        client.error_of(read);
+    }
+    pontoon(&target, &["copy", &url(&source), "--match", "*"]).expect(0, &["copied: 2,"]);
+    pontoon(&target, &["compare", &url(&source)]).expect(0, &["differences: 0"]);
+}
+
+#[test]
 fn a_key_is_replaced_only_if_asked_and_if_it_fits() {
     let (source, target) = (start_cluster(), start_cluster());
     let long = "x".repeat(2 << 20);

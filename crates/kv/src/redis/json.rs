@@ -12,12 +12,12 @@ pub(crate) mod path;
 
 pub(crate) use self::{
     cbor::text_of_cbor,
-    node::{Number, Type, depth, label_len, long_containers, unquote, value_len},
-    parse::{PARSE_COST, quote},
+    node::{Number, Type, depth, label_len, long_containers, value_len},
+    parse::PARSE_COST,
 };
 pub use self::{
-    node::{Node, enclose},
-    parse::canonical,
+    node::{Node, enclose, unquote},
+    parse::{canonical, quote},
 };
 use crate::{CommandError, FixedLimit};
 

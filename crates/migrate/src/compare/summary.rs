@@ -99,7 +99,7 @@ impl Summary {
                     }
                 }
             },
-            Part::Json(text) => self.elements.add([Node::new(&text).sorted()]),
+            Part::Json(start, text) => self.add_json(start, Node::new(&text)),
             Part::BloomHeader(header) => self.bloom_header = Some(header),
             Part::BloomBits(_, bytes) => self.bloom_bits.get_or_insert_default().update(&bytes),
             Part::Elements(elements) => self.add_elements(&elements),
@@ -136,6 +136,20 @@ impl Summary {
                 }
             }
             Part::Failed(reason) => self.failure = Some(reason),
+        }
+    }
+
+    /// Hashes the root's children one by one, because servers may cut a document into different
+    /// parts.
+    fn add_json(&mut self, start: usize, root: Node) {
+        let text = root.text();
+        if start == 0 {
+            self.elements.add([if root.is_container() { &text[..1] } else { text }]);
+        }
+        for (child, index) in root.children().zip(start..) {
+            // The order of members doesn't matter.
+            let index = if text.starts_with(b"[") { index } else { 0 };
+            self.elements.add([&index.to_le_bytes()[..], &child.sorted()]);
         }
     }
 

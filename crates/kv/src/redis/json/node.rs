@@ -168,7 +168,7 @@ pub fn enclose(bracket: u8, parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -
 }
 
 /// Returns the characters of a string in quotes, as UTF-8.
-pub(crate) fn unquote(text: &[u8]) -> Cow<'_, [u8]> {
+pub fn unquote(text: &[u8]) -> Cow<'_, [u8]> {
     match text.contains(&b'\\') {
         true => serde_json::from_slice::<String>(text).unwrap_or_default().into_bytes().into(),
         false => Node::new(text).inside().into(),

@@ -34,7 +34,7 @@ pub fn canonical(input: &[u8]) -> Result<Vec<u8>, CommandError> {
 }
 
 /// Returns the canonical text of a string.
-pub(crate) fn quote(text: &str) -> Vec<u8> {
+pub fn quote(text: &str) -> Vec<u8> {
     serde_json::to_vec(text).expect("each string has a text")
 }
 
