@@ -2,7 +2,7 @@
 
 use pontoon_kv::Index;
 
-use super::{Kind, Moment, Object, Refusal, cutter::PAUSE_MS_MAX};
+use super::{Kind, Moment, Object, Period, Refusal, cutter::PAUSE_MS_MAX, period::Boundary};
 
 /// The objects of one timeline.
 #[derive(Debug, Default)]
@@ -244,6 +244,27 @@ impl Catalog {
         Ok(Plan { base: *base, segments, certain: last, last, until_ms: u64::MAX, end_ms, fit: Fit::Exact })
     }
 
+    /// Locates the entries from `since_ms` to `until_ms`, both inclusive, like the targets of two
+    /// restores.
+    pub fn period(&self, since_ms: Option<u64>, until_ms: Option<u64>) -> Period {
+        let mut ambiguity = None;
+        // The first and the last position that a time can stand for.
+        let mut locate = |unix_ms| {
+            let boundary = |Crossing { certain, last, .. }| Boundary { certain, last, unix_ms };
+            match self.occurrences(unix_ms, Index(0))[..] {
+                [] => [Boundary::BEGINNING; 2],
+                [only] => [boundary(only); 2],
+                [first, .., last] => {
+                    ambiguity = Some(first.certain);
+                    [first, last].map(boundary)
+                }
+            }
+        };
+        let start = since_ms.map_or(Boundary::BEGINNING, |unix_ms| locate(unix_ms.saturating_sub(1))[0]);
+        let end = until_ms.map_or(Boundary::END, |unix_ms| locate(unix_ms)[1]);
+        Period { start, end, ambiguity }
+    }
+
     /// Returns a [`Refusal::Gap`] for each missing range of entries after the oldest base backup.
     pub fn gaps(&self) -> Vec<Refusal> {
         let newest = self.newest();
@@ -258,25 +279,31 @@ impl Catalog {
             Target::Before(index) if index <= oldest.index => Err(Refusal::TooOld(oldest)),
             Target::Before(index) if index.0 <= newest.0 + 1 => at(Index(index.0 - 1), Fit::Exact),
             Target::Before(_) | Target::Newest => at(newest, Fit::AfterEnd),
-            Target::Until(unix_ms) => {
-                let mut crossings = self.crossings(unix_ms, oldest.index);
-                // A clock is only set back if it was wrong, so the last crossing is the true one.
-                // An earlier one counts only if entries show that the time has occurred there.
-                let last = crossings.pop().ok_or(Refusal::TooOld(oldest))?;
-                crossings.retain(|crossing| crossing.fit == Fit::Exact);
-                match (&crossings[..], last.fit) {
-                    ([], _) => Ok(last),
-                    (&[only], Fit::Skipped | Fit::AfterEnd) => Ok(only),
-                    ([earlier, ..], _) => Err(Refusal::Ambiguous(earlier.certain)),
-                }
-            }
+            Target::Until(unix_ms) => match self.occurrences(unix_ms, oldest.index)[..] {
+                [] => Err(Refusal::TooOld(oldest)),
+                [only] => Ok(only),
+                [earlier, ..] => Err(Refusal::Ambiguous(earlier.certain)),
+            },
         }
+    }
+
+    /// Returns the points from the entry `oldest` on that a time can stand for.
+    fn occurrences(&self, unix_ms: u64, oldest: Index) -> Vec<Crossing> {
+        let mut crossings = self.crossings(unix_ms, oldest);
+        // A clock is only set back if it was wrong, so the last crossing is the true one. An
+        // earlier one counts only if entries show that the time has occurred there.
+        let Some(last) = crossings.pop() else { return crossings };
+        crossings.retain(|crossing| crossing.fit == Fit::Exact);
+        if crossings.is_empty() || matches!(last.fit, Fit::Exact | Fit::InPause) {
+            crossings.push(last);
+        }
+        crossings
     }
 
     fn crossings(&self, unix_ms: u64, oldest: Index) -> Vec<Crossing> {
         let moments = &self.moments[self.moments.partition_point(|moment| moment.index < oldest)..];
         let mut crossings = Vec::new();
-        for (before, after) in moments.iter().zip(&moments[1..]) {
+        for (before, after) in moments.iter().zip(moments.iter().skip(1)) {
             // The later entry may correct the time. Until then, the earlier offset holds.
             let pause_ms = after.clock().0.saturating_sub(before.clock().0);
             let last = Index(after.index.0 - 1).max(before.index);

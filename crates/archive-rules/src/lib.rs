@@ -9,6 +9,7 @@ mod catalog;
 mod cost;
 mod cutter;
 mod object;
+mod period;
 mod refusal;
 mod replay;
 mod retention;
@@ -20,6 +21,7 @@ pub use self::{
     cost::ReplayCost,
     cutter::{Cutter, PAUSE_MS_MAX},
     object::{Kind, Moment, Object, Protection, Recipients, Timeline, time},
+    period::Period,
     refusal::Refusal,
     replay::{Chain, ChainError},
     retention::Retention,

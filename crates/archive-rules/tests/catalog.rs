@@ -222,3 +222,30 @@ fn object_names_reveal_a_fork_within_a_timeline() {
     assert_eq!(catalog.plan(Target::Newest), Err(Refusal::Forked(Index(11))));
     assert!(catalog.plan(Target::Before(Index(11))).is_ok());
 }
+
+#[test]
+fn a_period_is_a_range_of_entries_even_if_the_clock_was_wrong() {
+    // Entries 11 to 20 were written while the clock was ahead.
+    let entries = |ahead_ms: u64, since_ms, until_ms| {
+        let at = |index| match index {
+            11..=20 => {
+                Moment { unix_ms: 10 * index + ahead_ms, offset_ms: -ahead_ms.cast_signed(), ..moment(index) }
+            }
+            _ => moment(index),
+        };
+        let segment = |(first, last)| Object::empty(Kind::Log, Timeline::FIRST, at(first), at(last));
+        let catalog = Catalog::new([(6, 10), (11, 20), (21, 30)].map(segment).into_iter().chain([base(5)]));
+        let period = catalog.period(since_ms, until_ms);
+        let inside = Vec::from_iter((6..=30).filter(|index| period.overlaps(at(*index), at(*index))));
+        assert!(inside.is_sorted_by(|one, next| one + 1 == *next), "{inside:?}");
+        (inside.first().copied().zip(inside.last().copied()), period.ambiguity.is_some())
+    };
+    assert_eq!(entries(9000, Some(250), None), (Some((25, 30)), false));
+    assert_eq!(entries(9000, None, Some(250)), (Some((6, 25)), false));
+    assert_eq!(entries(9000, Some(0), Some(80)), (Some((6, 8)), false));
+    assert_eq!(entries(9000, Some(9150), Some(9170)), (Some((15, 17)), false));
+    assert_eq!(entries(9000, Some(301), None), (None, false));
+    assert_eq!(entries(9000, None, Some(10)), (None, false));
+    assert_eq!(entries(50, Some(230), Some(240)), (Some((18, 24)), true));
+    assert!(Catalog::default().period(Some(1), None).overlaps(moment(1), moment(1)));
+}

@@ -5,7 +5,7 @@ mod write;
 pub(crate) mod writer;
 
 use pontoon_archive_rules::{
-    Catalog, Kind, Moment, Object, Plan, Refusal, Target, Timeline, Timelines, Window, time,
+    Catalog, Kind, Moment, Object, Period, Plan, Refusal, Target, Timeline, Timelines, Window, time,
 };
 use pontoon_cli_support::terminal::{
     failure::Failure,
@@ -29,6 +29,8 @@ struct Search<'a> {
     args: &'a HistoryArgs,
     archive: &'a Archive,
     catalog: &'a Catalog,
+    /// The entries from `--since` to `--until`.
+    period: Period,
     /// The timeline to show in results, or `None` if the shard has only one.
     timeline: Option<Timeline>,
     names: Names,
@@ -58,9 +60,17 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
         if is_search {
             for (timeline, catalog) in timelines.iter() {
                 let timeline = timelines.are_several().then_some(timeline);
-                is_found |=
-                    Search { args, archive, catalog, timeline, names: Names::default(), is_found: false }
-                        .run()?;
+                let period = catalog.period(filter.since, filter.until);
+                is_found |= Search {
+                    args,
+                    archive,
+                    catalog,
+                    period,
+                    timeline,
+                    names: Names::default(),
+                    is_found: false,
+                }
+                .run()?;
             }
         } else {
             list_moments(archive, &timelines)?;
@@ -100,8 +110,15 @@ fn list_moments(archive: &Archive, timelines: &Timelines) -> Result<(), Failure>
 impl Search<'_> {
     /// Returns whether any write matches.
     fn run(mut self) -> Result<bool, Failure> {
+        if let Some(index) = self.period.ambiguity {
+            warn(format_args!(
+                "--since or --until occurred twice, because the cluster clock was set back after entry {}: \
+                 the search covers both occurrences",
+                self.archive.qualify(index)
+            ));
+        }
         let mut segments = self.catalog.objects(Kind::Log).to_vec();
-        segments.retain(|segment| self.args.filter.overlaps(segment.first, segment.last));
+        segments.retain(|segment| self.overlaps(segment.first, segment.last));
         match &self.args.filter.key {
             None => self.read_requests(&segments)?,
             Some(_) => {
@@ -113,6 +130,11 @@ impl Search<'_> {
         Ok(self.is_found)
     }
 
+    /// Whether the search covers any of the entries from `first` to `last`.
+    fn overlaps(&self, first: Moment, last: Moment) -> bool {
+        self.period.overlaps(first, last) && self.args.filter.has_entries(first, last)
+    }
+
     fn read_requests(&mut self, segments: &[Object]) -> Result<(), Failure> {
         let mut seen = Index(0);
         let mut has_read_users = false;
@@ -121,9 +143,7 @@ impl Search<'_> {
             // The segments of two archivers overlap.
             for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
                 let mut writes = Write::all_of(entry);
-                if writes.is_empty()
-                    && self.args.filter.overlaps(segment.moment(entry), segment.moment(entry))
-                {
+                if writes.is_empty() && self.overlaps(segment.moment(entry), segment.moment(entry)) {
                     self.check_supported(entry)?;
                 }
                 writes.retain(|write| write.matches(&self.args.filter));
@@ -223,7 +243,7 @@ impl Search<'_> {
 
     /// Prints those writes of an entry that pass the filters on the time and the writer.
     fn print(&mut self, moment: Moment, writes: Vec<Write>, progress: &Progress) -> Result<(), Failure> {
-        if !self.args.filter.overlaps(moment, moment) {
+        if !self.overlaps(moment, moment) {
             return Ok(());
         }
         let place = Place { archive: self.archive, moment, timeline: self.timeline };

@@ -14,6 +14,7 @@ mod ledger;
 mod record;
 mod report;
 mod round;
+mod scope;
 mod swap;
 mod tracker;
 
@@ -28,8 +29,10 @@ use pontoon_migrate::copy::{Target, on_key};
 use self::{
     cluster::Cluster,
     follower::Follower,
+    image::Clocks,
     ledger::{Cursor, Ledger},
     round::Round,
+    scope::Scope,
     tracker::Tracker,
 };
 use crate::{
@@ -42,9 +45,9 @@ use crate::{
 const CONFLICTS: u8 = 2;
 
 const ROUNDS_MAX: usize = 6;
-/// The first rounds require proof that a missing key has stayed missing. A database that deletes
-/// thousands of keys per second may never give it, so later rounds check the log afterward instead.
-const STRICT_ROUNDS: usize = 2;
+
+const STALLED: &str = "because the archive is behind the cluster, so other clients' latest writes are unknown: start \
+    the archiver or raise --wait, or else discard those writes with --force";
 
 /// Undoes the writes that `args` selects, or lists what that would do.
 ///
@@ -55,16 +58,9 @@ const STRICT_ROUNDS: usize = 2;
 pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     let since_ms = args.filter.since.expect("clap requires --since");
     let mut tracker = Tracker::new(&args.filter, Ledger::create(group)?);
-    let mut cluster = replay(args, since_ms, group, &mut tracker)?;
-    let ends = || cluster.followers.iter().filter_map(|follower| follower.selected_until_ms);
-    let until_ms = args.filter.until.unwrap_or(u64::MAX);
-    let mut is_incomplete = false;
-    for follower in cluster.followers.iter().filter(|follower| follower.is_stalled) {
-        let end_ms = follower.selected_until_ms.unwrap_or_default();
-        is_incomplete |= end_ms < until_ms;
-        warn(follower.archive().about(format_args!("{}: is the archiver running?", describe_end(end_ms))));
-    }
-    report::selection(&tracker, since_ms, ends().max().unwrap_or_default().min(until_ms));
+    let mut cluster = replay(args, group, &mut tracker)?;
+    let until_ms = cluster.followers.iter().map(|follower| follower.scope.until_ms(&args.filter)).max();
+    report::selection(&tracker, since_ms, until_ms.unwrap_or_default());
     if tracker.selected == 0 {
         return Err(Failure::new(format_args!(
             "nothing was changed, because no archived write since {} matches the filters and has changed a \
@@ -72,22 +68,23 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
             time(since_ms)
         )));
     }
-    let is_confirmed = decide(args, &mut cluster, &mut tracker)?;
+    let decided = decide(args, &mut cluster, &mut tracker);
+    decided.and(discard_staged(&mut cluster, &mut tracker.ledger))?;
     let totals = report::keys(&mut tracker.ledger, args)?;
     if !args.apply {
         print_line("This was a dry run. To change the keys, add --apply.");
     }
-    if is_incomplete {
+    let is_incomplete = |Follower { scope, .. }: &Follower| {
+        scope.present.is_none() && args.filter.until.is_none_or(|until_ms| until_ms > scope.plan.end_ms)
+    };
+    if cluster.followers.iter().any(is_incomplete) {
         return Err(Failure::new(
             "writes after the end of the archive can't be undone yet: start the archiver or raise --wait, and \
              run this again",
         ));
     }
-    if !is_confirmed {
-        return Err(Failure::new(
-            "the archive has stopped before it could confirm that nobody deleted the revived keys during \
-             this run: start the archiver, and check them with `pontoon history --key`",
-        ));
+    if cluster.stalled().is_some() && !args.force {
+        return Err(Failure::new(format_args!("this plan can't be applied, {STALLED}")));
     }
     match (totals.failed, totals.conflicts) {
         (0, 0) => Ok(()),
@@ -100,16 +97,14 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
 }
 
 /// Connects to the cluster, and replays its archive up to the present.
-fn replay(args: &UndoArgs, since_ms: u64, group: GroupId, tracker: &mut Tracker) -> Result<Cluster, Failure> {
+fn replay(args: &UndoArgs, group: GroupId, tracker: &mut Tracker) -> Result<Cluster, Failure> {
     let mut target = Target::connect(&args.client)?;
     let archives = open(args, &mut target, group)?;
-    let plans =
-        archives.iter().map(|archive| follower::plan(archive, since_ms)).collect::<Result<Vec<_>, _>>()?;
-    let barriers = (0..plans.len()).map(|shard| Ok(target.execute_on(shard, &[])?.0));
-    let barriers = barriers.collect::<Result<Vec<_>, Failure>>()?;
+    let scopes = locate(args, &mut target, &archives)?;
+    let clocks = Clocks(target.shards().cloned().zip(scopes.iter().map(Scope::clock)).collect());
     let mut followers: Vec<Follower> = Vec::new();
     // A parent has a lower id than its children, so each key's writes are replayed in order.
-    for ((archive, plan), barrier) in archives.into_iter().zip(plans).zip(barriers) {
+    for (archive, scope) in archives.into_iter().zip(scopes) {
         let first = archive.shard.id.0;
         if followers.iter().any(|earlier| earlier.machine().members().slots.contains(first)) {
             return Err(Failure::new(archive.about(
@@ -117,9 +112,41 @@ fn replay(args: &UndoArgs, since_ms: u64, group: GroupId, tracker: &mut Tracker)
                  archiver catch up",
             )));
         }
-        followers.push(Follower::start(archive, &plan, since_ms, barrier, args.wait.0, tracker)?);
+        followers.push(Follower::start(archive, scope, clocks.clone(), tracker)?);
     }
-    Ok(Cluster { target, followers })
+    let mut cluster = Cluster { target, followers };
+    // The replay may have taken minutes, in which the archiver may have stopped.
+    if args.apply { cluster.catch_up(args, tracker) } else { cluster.follow(args, tracker) }?;
+    match cluster.stalled() {
+        Some(follower) if args.apply && !args.force => Err(refuse_stalled(&follower.archive)),
+        _ => Ok(cluster),
+    }
+}
+
+/// Waits for each shard's archive to reach the present, and turns the times into log positions.
+fn locate(args: &UndoArgs, target: &mut Target, archives: &[Archive]) -> Result<Vec<Scope>, Failure> {
+    let mut started = Vec::new();
+    for (shard, archive) in archives.iter().enumerate() {
+        started.push((archive, Scope::new(archive, &args.filter)?, target.execute_on(shard, &[])?.0));
+    }
+    let mut scopes = Vec::new();
+    for (archive, scope, barrier) in started {
+        let scope = scope.extend(archive, &args.filter, barrier, args.wait.0)?;
+        if scope.present.is_none() {
+            warn(
+                archive.about(format_args!("{}: is the archiver running?", describe_end(scope.plan.end_ms))),
+            );
+            if args.apply && !args.force {
+                return Err(refuse_stalled(archive));
+            }
+        }
+        scopes.push(scope);
+    }
+    Ok(scopes)
+}
+
+fn refuse_stalled(archive: &Archive) -> Failure {
+    Failure::new(archive.about(format_args!("nothing was changed, {STALLED}")))
 }
 
 /// Opens the archive of each of the cluster's shards.
@@ -155,24 +182,20 @@ fn open(args: &UndoArgs, target: &mut Target, group: GroupId) -> Result<Vec<Arch
     target.shards().map(|shard| of_shard(shard.id())).collect()
 }
 
-/// Runs rounds until every key has an outcome, or the archive can't tell any more. Returns whether
-/// the log has been checked after every lenient swap.
-fn decide(args: &UndoArgs, cluster: &mut Cluster, tracker: &mut Tracker) -> Result<bool, Failure> {
-    let stalled = |cluster: &Cluster| cluster.followers.iter().filter(|follower| follower.is_stalled).count();
-    let mut is_confirmed = true;
-    for number in 0..ROUNDS_MAX {
-        let is_lenient = (number >= STRICT_ROUNDS || !args.apply) && stalled(cluster) == 0;
-        let has_open = Round::new(args, cluster, tracker, is_lenient).run()?;
-        let needs_check = is_lenient && args.apply;
-        if has_open || needs_check {
-            cluster.catch_up(args.wait.0, tracker)?;
+/// Runs rounds until every key has an outcome, or the archive can't tell any more.
+fn decide(args: &UndoArgs, cluster: &mut Cluster, tracker: &mut Tracker) -> Result<(), Failure> {
+    cluster.check(args)?;
+    for _ in 0..ROUNDS_MAX {
+        let has_open = Round::new(args, cluster, tracker).run()?;
+        if has_open || args.apply {
+            cluster.catch_up(args, tracker)?;
+            cluster.check(args)?;
         }
-        is_confirmed &= !needs_check || stalled(cluster) == 0;
-        if !has_open || stalled(cluster) == cluster.followers.len() {
+        if !has_open || cluster.stalled().is_some() && !args.force {
             break;
         }
     }
-    discard_staged(cluster, &mut tracker.ledger).map(|()| is_confirmed)
+    Ok(())
 }
 
 /// Deletes the temporary keys of large values that weren't restored after all.

@@ -92,11 +92,9 @@ impl fmt::Display for Writer {
 }
 
 impl FilterArgs {
-    /// Whether the entries from `first` to `last` overlap the selected range.
-    pub(crate) fn overlaps(&self, first: Moment, last: Moment) -> bool {
-        self.since.is_none_or(|since| since <= last.unix_ms)
-            && self.until.is_none_or(|until| first.unix_ms <= until)
-            && self.entry.is_none_or(|entry| (first.index.0..=last.index.0).contains(&entry.number))
+    /// Whether `--entry` selects any of the entries from `first` to `last`.
+    pub(crate) fn has_entries(&self, first: Moment, last: Moment) -> bool {
+        self.entry.is_none_or(|entry| (first.index.0..=last.index.0).contains(&entry.number))
     }
 
     pub(crate) fn has_writer(&self, writer: &Writer) -> bool {

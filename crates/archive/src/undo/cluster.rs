@@ -1,6 +1,6 @@
 //! The live cluster next to the replay of its archive, and the comparison of the two.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, time::Instant};
 
 use bytes::Bytes;
 use pontoon_cli_support::{login::with_advice, terminal::failure::Failure};
@@ -8,12 +8,12 @@ use pontoon_kv::{ClusterMode, Command, Database, Reply, Slot, ValueType, trace};
 use pontoon_migrate::copy::{Target, Words, on_key};
 
 use super::{
-    follower::Follower,
-    record::{Image, Record},
+    follower::{Follower, State},
+    record::Record,
     swap::{Version, read_digest},
     tracker::Tracker,
 };
-use crate::restore::not_applied;
+use crate::{args::UndoArgs, restore::not_applied};
 
 pub(super) struct Cluster {
     pub(super) target: Target,
@@ -28,31 +28,57 @@ pub(super) type Route = (usize, Database);
 #[derive(Debug, Clone)]
 pub(super) struct Live {
     pub(super) version: Version,
-    pub(super) likeness: Likeness,
+    /// Whether the key is as in the replay. Missing keys share their revisions, so a key that was
+    /// created and deleted again counts as the same, until the log shows otherwise.
+    pub(super) is_same: bool,
     /// The revision of the key's temporary key, if that is staged and still exists.
     pub(super) staged: Option<i64>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Likeness {
-    /// No write has changed the key since.
-    Same,
-    /// The key was and is missing, but may have existed in between. Missing keys share their
-    /// revisions, so it's far more likely that another key was deleted.
-    StillMissing,
-    Different,
-}
-
 impl Cluster {
     /// Replays every write that the cluster has acknowledged, unless the archive stalls.
-    pub(super) fn catch_up(&mut self, patience: Duration, tracker: &mut Tracker) -> Result<(), Failure> {
-        let mut barriers = Vec::new();
-        for (shard, _) in self.followers.iter().enumerate().filter(|(_, follower)| !follower.is_stalled) {
-            barriers.push((shard, self.target.execute_on(shard, &[])?.0));
+    pub(super) fn catch_up(&mut self, args: &UndoArgs, tracker: &mut Tracker) -> Result<(), Failure> {
+        self.set_barriers(|state| state != State::Stalled)?;
+        self.followers.iter_mut().try_for_each(|follower| follower.catch_up(args.wait.0, tracker))
+    }
+
+    /// Replays what has been archived by now, and notices if the archive has stalled.
+    pub(super) fn follow(&mut self, args: &UndoArgs, tracker: &mut Tracker) -> Result<(), Failure> {
+        self.followers.iter_mut().try_for_each(|follower| follower.poll(args.wait.0, tracker))?;
+        self.set_barriers(|state| state == State::Reached)
+    }
+
+    fn set_barriers(&mut self, needs_one: impl Fn(State) -> bool) -> Result<(), Failure> {
+        for (shard, follower) in self.followers.iter_mut().enumerate() {
+            if needs_one(follower.state) {
+                follower.state = State::Awaiting(self.target.execute_on(shard, &[])?.0, Instant::now());
+            }
         }
-        barriers
-            .into_iter()
-            .try_for_each(|(shard, barrier)| self.followers[shard].catch_up(barrier, patience, tracker))
+        Ok(())
+    }
+
+    /// Returns the first shard whose archive has stalled.
+    pub(super) fn stalled(&self) -> Option<&Follower> {
+        self.followers.iter().find(|follower| follower.state == State::Stalled)
+    }
+
+    /// Fails if it isn't safe to change more keys, or to trust those that have been changed.
+    pub(super) fn check(&self, args: &UndoArgs) -> Result<(), Failure> {
+        let is_corrected =
+            |follower: &Follower| follower.moment().offset_ms != follower.scope.clock().offset_ms;
+        if self.followers.iter().any(is_corrected) {
+            return Err(Failure::new(
+                "the undo is incomplete, because the cluster clock was corrected while it ran: run it again \
+                 with the --since and --until above, which also fixes the TTLs of the restored keys",
+            ));
+        }
+        match self.stalled() {
+            Some(follower) if args.apply && !args.force => Err(Failure::new(follower.archive.about(
+                "the undo is incomplete, because the archive has stopped, so the restored keys can't be checked \
+                 against the log: start the archiver, and run this again with the --since and --until above",
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Also selects the record's database for the target's next requests.
@@ -95,18 +121,9 @@ impl Cluster {
                 let digest = old.digest.as_ref().map(|_| digest(next())).transpose()?;
                 let staged = is_staged.then(|| self::revision(next())).transpose()?;
                 let version = Version { revision, digest };
-                let likeness = match old.is_missing() && version.is_missing() {
-                    // Only the log shows whether someone has deleted the key again.
-                    true if follower.is_stalled && records[at].image != Image::Missing => {
-                        Likeness::StillMissing
-                    }
-                    true if trace::last_write(revision) <= follower.moment().index => Likeness::Same,
-                    true => Likeness::StillMissing,
-                    false if old == version => Likeness::Same,
-                    false => Likeness::Different,
-                };
+                let is_same = old == version || old.is_missing() && version.is_missing();
                 let staged = staged.filter(|revision| !trace::is_missing(*revision));
-                found[at] = Some(Live { version, likeness, staged });
+                found[at] = Some(Live { version, is_same, staged });
             }
         }
         Ok(found.into_iter().flatten().collect())

@@ -4,47 +4,85 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
-use pontoon_kv::{Database, Reply, trace::Past};
+use pontoon_cli_support::{
+    remote::shards::Shard,
+    terminal::{failure::Failure, progress::Progress},
+};
+use pontoon_kv::{ClockState, Command, Database, Reply, trace::Past};
 use pontoon_migrate::copy::{local, on_key, staging_name};
+use pontoon_resp::ErrorCode;
 
 use super::{ledger::Ledger, record::Image};
-use crate::history::writer::read_past;
+use crate::restore::not_applied;
 
 /// A value of up to this size is restored by one command, which doesn't hold up other clients.
 const DUMP_BYTES_MAX: usize = 64 << 10;
+/// How far a reply may exceed `value-bytes-max`. Pages shrink to fit the first limit, which saves
+/// memory. The others are for a part that can't be divided, such as a stream entry.
+const REPLY_BYTES: [u64; 3] = [4 << 20, 64 << 20, u64::MAX];
+
+/// The clock of each live shard at the start of the run.
+///
+/// A correction of the clock moves the Unix time at which every key and field expires. So images
+/// are read by these clocks, rather than by the one that was valid at their time.
+#[derive(Clone)]
+pub(super) struct Clocks(pub(super) Vec<(Shard, ClockState)>);
+
+impl Clocks {
+    pub(super) fn of(&self, database: Database, key: &[u8]) -> ClockState {
+        let owner = self.0.iter().find(|(shard, _)| shard.owns(database.number().into(), key));
+        owner.unwrap_or(&self.0[0]).1
+    }
+}
 
 /// Returns the key's image, and its expiry in Unix milliseconds.
 pub(super) fn save(
     ledger: &mut Ledger,
     past: &Arc<Mutex<Past>>,
+    clocks: &Clocks,
     database: Database,
     key: &Bytes,
     progress: &Progress,
 ) -> Result<(Image, Option<u64>), Failure> {
-    let unix_ms = past.lock().unix_ms();
-    let past = past.clone();
-    let read = move |words: &[Bytes]| read_past(&past.lock(), database, words);
+    let clock = clocks.of(database, key);
+    let reader = |reply_bytes| {
+        let past = past.clone();
+        move |words: &[Bytes]| {
+            let command = Command::parse(database, words).expect("it's a valid command");
+            past.lock().read_with(&command, clock, reply_bytes).map_err(not_applied)
+        }
+    };
+    let read = reader(REPLY_BYTES[0]);
     let expiry_ms = match read(&on_key("PEXPIRETIME", key, &[]))? {
         Reply::Integer(-2) => return Ok((Image::Missing, None)),
         Reply::Integer(unix_ms) => u64::try_from(unix_ms).ok(),
         Reply::Error(error) => return Ok((Image::Unreadable(error.into_owned()), None)),
         reply => unreachable!("PEXPIRETIME has returned {reply:?}"),
     };
-    let id = ledger.new_id();
     // A sparse bitmap takes little space, but has a long dump.
     if matches!(read(&on_key("MEMORY USAGE", key, &[]))?, Reply::Integer(bytes) if bytes <= DUMP_BYTES_MAX as i64)
         && let Reply::Bytes(payload) = read(&on_key("DUMP", key, &[]))?
         && payload.len() <= 2 * DUMP_BYTES_MAX
     {
+        let id = ledger.new_id();
         ledger.put_command(id, 0, vec![payload])?;
         return Ok((Image::Dump(id), expiry_ms));
     }
     let name = staging_name(key);
-    let mut count = 0;
-    let failure = local::read_pages(read, unix_ms, [key, &name], progress, &mut |words| {
-        count += 1;
-        ledger.put_command(id, count - 1, words)
-    })?;
-    Ok((failure.map_or(Image::Pages(id, name), Image::Unreadable), expiry_ms))
+    let unix_ms = clock.unix_ms(past.lock().now());
+    let mut image = Image::Missing;
+    for reply_bytes in REPLY_BYTES {
+        let id = ledger.new_id();
+        let mut count = 0;
+        let failure =
+            local::read_pages(reader(reply_bytes), unix_ms, [key, &name], progress, &mut |words| {
+                count += 1;
+                ledger.put_command(id, count - 1, words)
+            })?;
+        image = failure.map_or(Image::Pages(id, name.clone()), Image::Unreadable);
+        if !matches!(&image, Image::Unreadable(error) if ErrorCode::ReplyTooLarge.begins(error)) {
+            break;
+        }
+    }
+    Ok((image, expiry_ms))
 }

@@ -14,7 +14,8 @@ use pontoon_cli_support::terminal::{
 use pontoon_migrate::copy::{Pending, Staging, Words, on_key, quoted};
 
 use super::{
-    cluster::{Cluster, Likeness, Live, Route},
+    cluster::{Cluster, Live, Route},
+    follower::Follower,
     ledger::{Cursor, Ledger},
     record::{Image, Outcome, Record},
     swap::{Swap, Verdict, Version},
@@ -26,15 +27,13 @@ use crate::args::UndoArgs;
 const SWAP_BYTES_MAX: usize = 512 << 10;
 /// A swap can fail just because an earlier one has deleted a key, so it's tried again at once.
 const ATTEMPTS: usize = 3;
-/// How often a [lenient](Round::is_lenient) round replays the newest segments.
+/// How often a round replays the newest segments.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Round<'a, 't> {
     pub(super) args: &'a UndoArgs,
     pub(super) cluster: &'a mut Cluster,
     pub(super) tracker: &'a mut Tracker<'t>,
-    /// Whether a key that is [still missing](Likeness::StillMissing) counts as unchanged.
-    pub(super) is_lenient: bool,
     pub(super) progress: Progress,
 }
 
@@ -46,11 +45,10 @@ impl<'a, 't> Round<'a, 't> {
         args: &'a UndoArgs,
         cluster: &'a mut Cluster,
         tracker: &'a mut Tracker<'t>,
-        is_lenient: bool,
     ) -> Round<'a, 't> {
         let phase = if args.apply { "undoing" } else { "checking" };
         let progress = Progress::new(phase, Some(tracker.ledger.len), Unit::Items);
-        Round { args, cluster, tracker, is_lenient, progress }
+        Round { args, cluster, tracker, progress }
     }
 
     /// Returns whether any key is still open.
@@ -87,8 +85,9 @@ impl<'a, 't> Round<'a, 't> {
                     *outcome = self.obstacle(record).or_else(|| Some(record.outcome.clone()));
                 }
             }
-            if self.is_lenient && polled.elapsed() >= POLL_INTERVAL {
-                self.cluster.followers.iter_mut().try_for_each(|follower| follower.poll(self.tracker))?;
+            if polled.elapsed() >= POLL_INTERVAL {
+                self.cluster.follow(self.args, self.tracker)?;
+                self.cluster.check(self.args)?;
                 polled = Instant::now();
             }
         }
@@ -155,14 +154,43 @@ impl<'a, 't> Round<'a, 't> {
     }
 
     fn accepts(&self, live: &Live) -> bool {
-        self.args.force
-            || live.likeness == Likeness::Same
-            || live.likeness == Likeness::StillMissing && self.is_lenient
+        self.args.force || live.is_same
     }
 
-    fn has_expired(&mut self, record: &Record) -> bool {
+    fn follower(&mut self, record: &Record) -> &Follower {
         let (shard, _) = self.cluster.route(record);
-        record.expiry_ms.is_some_and(|expiry_ms| expiry_ms <= self.cluster.followers[shard].moment().unix_ms)
+        &self.cluster.followers[shard]
+    }
+
+    /// Whether nothing is left of the image. An overdue timer is still restored, so that it fires.
+    fn has_expired(&mut self, record: &Record) -> bool {
+        let follower = self.follower(record);
+        let is_timer = follower.machine().limits().records_expired(record.database);
+        let expired_ms = if is_timer { 0 } else { follower.moment().unix_ms };
+        record.expiry_ms.is_some_and(|expiry_ms| expiry_ms <= expired_ms)
+    }
+
+    /// Returns the commands that give a restored key its expiry.
+    fn set_expiry(&mut self, record: &Record) -> Vec<Words> {
+        let key = &record.key;
+        let Some(expiry) = record.expiry_ms.map(|unix_ms| unix_ms.to_string()) else {
+            return vec![on_key("PERSIST", key, &[])];
+        };
+        match self.drops_overdue_timer(record) {
+            true => {
+                vec![on_key("PEXPIRE", key, &[b"1"]), on_key("PEXPIREAT", key, &[expiry.as_bytes(), b"GT"])]
+            }
+            false => vec![on_key("PEXPIREAT", key, &[expiry.as_bytes()])],
+        }
+    }
+
+    /// Whether the key is a timer, and the cluster's feature level would delete it unrecorded if it
+    /// got a deadline in the past.
+    fn drops_overdue_timer(&mut self, record: &Record) -> bool {
+        let limits = self.follower(record).machine().limits();
+        record.expiry_ms.is_some()
+            && limits.records_expired(record.database)
+            && !limits.level.rules().records_overdue_keys
     }
 
     /// Builds a large image under its temporary name, where it stays for later rounds.
@@ -204,7 +232,7 @@ impl<'a, 't> Round<'a, 't> {
             for (_, at, live) in group {
                 let record = &mut records[*at];
                 record.is_staged = live.staged.is_some();
-                if self.args.force && live.likeness == Likeness::Different {
+                if self.args.force && !live.is_same {
                     record.conflict.get_or_insert_with(|| "changed after the end of the archive".into());
                 }
                 let needs_staging = self.args.apply && record.staging_name().is_some() && !record.is_staged;
@@ -245,24 +273,29 @@ impl<'a, 't> Round<'a, 't> {
         if !self.args.apply {
             return Ok(outcome);
         }
-        let condition = match self.is_lenient && live.version.is_missing() {
+        let condition = match live.version.is_missing() {
             true => Version { revision: 0, digest: None },
             false => live.version.clone(),
         };
         swap.add_key(key, (!self.args.force).then_some(condition));
         let commands = match image {
             Image::Dump(id) if outcome == Outcome::Restored => {
-                let expiry = expiry_ms.unwrap_or(0).to_string();
                 let payload = payload(&self.tracker.ledger, *id)?;
-                vec![on_key("RESTORE", key, &[expiry.as_bytes(), &payload, b"ABSTTL", b"REPLACE"])]
+                let restore = |expiry_ms: u64| {
+                    on_key(
+                        "RESTORE",
+                        key,
+                        &[expiry_ms.to_string().as_bytes(), &payload, b"ABSTTL", b"REPLACE"],
+                    )
+                };
+                match self.drops_overdue_timer(record) {
+                    true => [vec![restore(0)], self.set_expiry(record)].concat(),
+                    false => vec![restore(expiry_ms.unwrap_or(0))],
+                }
             }
             Image::Pages(_, name) if outcome == Outcome::Restored => {
                 swap.add_key(name, live.staged.map(|revision| Version { revision, digest: None }));
-                let lifetime = match expiry_ms {
-                    Some(unix_ms) => on_key("PEXPIREAT", key, &[unix_ms.to_string().as_bytes()]),
-                    None => on_key("PERSIST", key, &[]),
-                };
-                vec![on_key("RENAME", name, &[key]), lifetime]
+                [vec![on_key("RENAME", name, &[key])], self.set_expiry(record)].concat()
             }
             _ if live.version.is_missing() => return Ok(outcome),
             _ => vec![on_key("DEL", key, &[])],

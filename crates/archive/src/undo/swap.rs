@@ -9,8 +9,11 @@ use crate::history::writer::label;
 /// Defines a digest of a stream's consumer groups, including their counts of pending entries and
 /// the time at which each consumer was last active. As in Redis, reading, claiming and
 /// acknowledging entries doesn't count as a change for `WATCH`, so `UNCHANGED` misses them too.
+/// The first entry is left out, because its text may not fit into a script's memory.
 const DIGEST: &str = "local function digest(key) \
-    return redis.sha1hex(cjson.encode(redis.pcall('XINFO', 'STREAM', key, 'FULL', 'COUNT', 1))) end ";
+    local info = redis.pcall('XINFO', 'STREAM', key, 'FULL', 'COUNT', 1) \
+    for i = 1, #info, 2 do if info[i] == 'entries' then info[i + 1] = 0 end end \
+    return redis.sha1hex(cjson.encode(info)) end ";
 
 /// The arguments are a digest or an empty string for each key, followed by counted commands.
 const CHECK_AND_RUN: &str = "for i, key in ipairs(KEYS) do \

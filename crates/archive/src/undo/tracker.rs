@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_archive_rules::{Moment, time};
+use pontoon_archive_rules::{Moment, Period, time};
 use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
 use pontoon_kv::{
     Command, Database, EXPIRY_STREAM, Entry, Machine, Proposal, Proposals, Reply, Slot,
@@ -16,7 +16,7 @@ use pontoon_migrate::copy::{STAGING_PREFIX, quoted};
 use pontoon_storage::StateStore;
 
 use super::{
-    image,
+    image::{self, Clocks},
     ledger::Ledger,
     record::{Image, Outcome, Record},
 };
@@ -46,8 +46,9 @@ pub(super) struct Applied<'a> {
     pub(super) archive: &'a Archive,
     pub(super) entry: &'a Entry,
     pub(super) proposals: &'a [Proposal],
-    /// Whether the entry precedes the start of this command. Later writes are never selected.
-    pub(super) is_early: bool,
+    /// The entries whose writes can be selected.
+    pub(super) period: &'a Period,
+    pub(super) clocks: &'a Clocks,
     pub(super) progress: &'a Progress,
 }
 
@@ -196,9 +197,9 @@ impl Tracker<'_> {
             |part: &Command| !part.is_read() && filter.has_command(part.name(), !labels.is_empty());
         // Otherwise, repeating a command with a relative time would put the damage back.
         let selects_undos = filter.entry.is_some() || filter.command.iter().any(|name| name == UNDO_COMMAND);
-        applied.is_early
+        applied.period.overlaps(*moment, *moment)
             && (labels.is_empty() || selects_undos)
-            && filter.overlaps(*moment, *moment)
+            && filter.has_entries(*moment, *moment)
             && filter
                 .entry
                 .and_then(|entry| entry.shard)
@@ -274,9 +275,9 @@ impl Tracker<'_> {
             Some(record) if record.undone_at.is_none() => record,
             // After an undo, other writes may have built on the restored value.
             undone => {
-                let progress = request.applied.progress;
+                let Applied { clocks, progress, .. } = request.applied;
                 let (image, expiry_ms) =
-                    image::save(&mut self.ledger, request.past, database, key, progress)?;
+                    image::save(&mut self.ledger, request.past, clocks, database, key, progress)?;
                 let record = Record {
                     database,
                     key: key.clone(),

@@ -1,6 +1,7 @@
 //! `pontoon undo`, and the writers that `pontoon history` shows.
 
 mod random;
+mod values;
 
 use std::{
     collections::BTreeSet,
@@ -262,7 +263,7 @@ fn additions_and_removals_without_effect_are_conflicts_even_inside_a_script() {
 }
 
 #[test]
-fn writes_after_the_end_of_the_archive_are_never_overwritten() {
+fn nothing_is_changed_without_a_live_archive_unless_forced() {
     let scene = Scene::start(Cluster::start(1, &[]), &[]);
     let mut client = scene.cluster.connect(1);
     ask_all(&mut client, "MSET free 1 back 1 gone 1 again 1 from 1, XADD s 1-1 a b, XGROUP CREATE s g 0");
@@ -270,21 +271,30 @@ fn writes_after_the_end_of_the_archive_are_never_overwritten() {
     let since = scene.now();
     ask_all(&mut client, "DEL revoked, SELECT 0");
     ask_all(&mut client, "SET free 2, SET back 2, SET gone 2, DEL again, RENAME from to, XADD s 2-1 a b");
+    let until = scene.now();
     scene.archive.await_writes(&scene.cluster);
     scene.archiver.signal(Signal::SIGSTOP);
     ask_all(&mut client, "SET back 3, SET back 2, DEL gone, SET again 3, DEL again, APPEND to 1");
     // This doesn't change the stream's revision.
     ask_all(&mut client, "XREADGROUP GROUP g worker STREAMS s >, SELECT 1, DEL revoked, SELECT 0");
 
-    let flags = ["--key", "[^m]*", "--apply", "--wait", "1s"];
-    let ended = scene.undo(&since, &flags);
-    scene.undo(&since, &["--key", "back", "--force", "--wait", "1s"]).expect(1, &["forced: changed after"]);
-    scene.archiver.signal(Signal::SIGCONT);
-    ended.expect(1, &["is the archiver running?", "restored: 1,"]);
-    let expected = ["0 again", "0 back", "0 from", "0 gone", "0 s", "0 to", "1 revoked"];
-    assert_eq!(Vec::from_iter(conflicts(&ended)), expected);
-    assert_eq!(client.ask("MGET free back to"), array(&["1", "2", "11"]));
+    let flags = ["--key", "[^m]*", "--wait", "1s"];
+    let dry = scene.undo(&since, &flags);
+    dry.expect(1, &["is the archiver running?"]);
+    assert_eq!(Vec::from_iter(conflicts(&dry)), ["0 back", "0 from", "0 gone", "0 s", "0 to"]);
+    let until = ["--until", &until];
+    scene.undo(&since, &[&flags[..], &until].concat()).expect(1, &["this plan can't be applied"]);
+    for period in [&until[..], &[]] {
+        let refused = scene.undo(&since, &[&flags[..], period, &["--apply"]].concat());
+        refused.expect(1, &["nothing was changed", "--force"]);
+    }
+    assert_eq!(client.ask("MGET free back to"), array(&["2", "2", "11"]));
     assert_eq!([client.ask("EXISTS gone again from"), client.ask("XLEN s")], [0, 2].map(Reply::Integer));
+
+    let forced = [&["--key", "back", "--force", "--apply", "--wait", "1s"], &until[..]].concat();
+    scene.undo(&since, &forced).expect(0, &["forced: changed after"]);
+    assert_eq!(client.ask("GET back"), bulk("1"));
+    scene.archiver.signal(Signal::SIGCONT);
 }
 
 #[test]

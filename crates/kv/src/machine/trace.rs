@@ -9,9 +9,8 @@ use bytes::Bytes;
 
 pub use crate::data::tracer::{Effect, KeyChange, Step};
 use crate::{
-    Command, Entry, Index, Machine, ReadContext, Reader, Reply, Store, StoreError,
-    data::{databases::Databases, record::Revision},
-    exec::read::read,
+    ClockState, ClusterTime, Command, Entry, Machine, ReadContext, Reader, Reply, Store, StoreError,
+    data::databases::Databases, exec::read::read,
 };
 
 /// The state before a [`Step`] of an entry, at the time of that entry.
@@ -63,13 +62,28 @@ impl Past {
     ///
     /// Returns an error if the store fails.
     pub fn read(&self, command: &Command) -> Result<Reply, StoreError> {
-        let reply = read(self, command, &self.context.with_reply_memory(4 << 20))?;
+        self.read_with(command, self.context.clock, 4 << 20)
+    }
+
+    /// Like [`Past::read`], but `clock` converts all times to Unix times, and the reply can exceed
+    /// `value-bytes-max` by `reply_bytes`.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error if the store fails.
+    pub fn read_with(
+        &self,
+        command: &Command,
+        clock: ClockState,
+        reply_bytes: u64,
+    ) -> Result<Reply, StoreError> {
+        let reply = read(self, command, &self.context.with_clock(clock).with_reply_memory(reply_bytes))?;
         Ok(reply.unwrap_or_else(|_| Reply::Error("ERR another shard owns the key".into())))
     }
 
-    /// The entry's Unix time in milliseconds.
-    pub fn unix_ms(&self) -> u64 {
-        self.context.clock.unix_ms(self.context.now)
+    /// The entry's time.
+    pub fn now(&self) -> ClusterTime {
+        self.context.now
     }
 }
 
@@ -102,12 +116,6 @@ impl Reader for Past {
         }
         Ok(())
     }
-}
-
-/// Returns the last entry that may have written a key, given the reply to `REVISION`. For a missing
-/// key, that covers the writes before its removal, but not the removal itself.
-pub fn last_write(revision: i64) -> Index {
-    Index(revision.cast_unsigned() >> (1 + Revision::COMMAND_BITS))
 }
 
 /// Whether the reply to `REVISION` is that of a missing key.
