@@ -118,7 +118,8 @@ pub struct FilterArgs {
 Without filters, lists the time ranges that can be restored. With filters, lists the writes that match \
 all of them, showing the time, log entry, database, command, keys, user and proxy. Commands inside \
 transactions are included, and evictions appear as the command EVICT. Unless you use --key, the list can \
-include failed requests, retries, and keys that were picked for eviction but then kept.
+include failed requests, and keys that were picked for eviction but then kept. If a listed request may have \
+been deferred or sent again, the log is replayed in TMPDIR, so that only the copy that ran is shown.
 
 The log records scripts, but not the commands they call. To find a script's effects, use --key, which \
 replays the log in TMPDIR and needs enough space there for the data set. Add --since to speed it up.
@@ -157,8 +158,9 @@ Returns each key that the selected writes changed to its state before the first 
 and deletes the keys that they created. The cluster stays available. Without --apply, this only lists \
 what would be done.
 
-A key is a conflict, and is left alone, if another write has changed it since, if a selected write took \
-or acknowledged its queue elements, or if a selected write changed it together with a conflicting key.
+A key is left alone if anyone else has sent a write for it since, even one that changed nothing, or if a \
+selected write may have handed out a job or an id from it. Keys that one write changed are restored together \
+or not at all, apart from counters, skipped keys and plain deletions.
 
 Keep the archiver running. The log is replayed in TMPDIR, which needs enough space for the data set. If \
 the command is interrupted, repeat it with the --since and --until that it has printed.
@@ -167,8 +169,8 @@ Examples:
   pontoon undo s3://backups/orders --since 20m --proxy 5f0c21aa
   pontoon undo s3://backups/orders --since 2026-12-24T03:06:00Z --command flushall --apply
 
-Exit codes: 0 every selected write was, or can be, undone; 1 a failure, or no write matches; 2 there are \
-conflicts, but all other keys were, or can be, restored.")]
+Exit codes: 0 every selected write was, or can be, undone; 1 a failure, or no write matches; 2 some keys \
+are left alone without --skip, but all others were, or can be, restored.")]
 pub struct UndoArgs {
     /// Archive location: s3://BUCKET/NAME or a directory
     #[arg(value_name = "URL", value_parser = location())]
@@ -176,7 +178,13 @@ pub struct UndoArgs {
     /// Change the keys, instead of only listing them
     #[arg(long)]
     pub apply: bool,
-    /// Restore conflicting keys too, which discards the later writes to them and can repeat jobs
+    /// Leave the keys that match this glob pattern alone, even with --force. Can be repeated
+    #[arg(long, value_name = "PATTERN")]
+    pub skip: Vec<String>,
+    /// Restore queues and counters too, although jobs may run twice and ids may repeat
+    #[arg(long)]
+    pub allow_repeats: bool,
+    /// Restore conflicting keys too, which discards other clients' writes. Implies --allow-repeats
     #[arg(long)]
     pub force: bool,
     /// How long to wait for the archive to catch up with the cluster

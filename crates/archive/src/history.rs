@@ -1,6 +1,8 @@
 //! `pontoon history`: lists an archive's restorable time ranges, or searches its log for writes.
 
 mod effects;
+pub(crate) mod flushes;
+mod refusals;
 mod write;
 pub(crate) mod writer;
 
@@ -12,9 +14,12 @@ use pontoon_cli_support::terminal::{
     output::{print_line, write_result},
     progress::Progress,
 };
-use pontoon_kv::{Entry, GroupId, Index, Proposals};
+use pontoon_kv::{Entry, GroupId, Index, Machine, Proposals};
+use pontoon_storage::StateStore;
 
 use self::{
+    flushes::Flushes,
+    refusals::{Refusals, Signs},
     write::{Place, Write},
     writer::Names,
 };
@@ -116,11 +121,12 @@ impl Search<'_> {
     fn read_requests(&mut self, segments: &[Object]) -> Result<(), Failure> {
         let mut seen = Index(0);
         let mut has_read_users = false;
+        let refusals = self.find_refusals(segments)?;
         self.archive.for_each_segment("searching", segments, |object, read, progress| {
             let (_, segment) = read?;
             // The segments of two archivers overlap.
             for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
-                let mut writes = Write::all_of(entry);
+                let mut writes = Write::all_of(entry, |position| !refusals.contains(entry.index, position));
                 if writes.is_empty()
                     && self.args.filter.overlaps(segment.moment(entry), segment.moment(entry))
                 {
@@ -137,6 +143,38 @@ impl Search<'_> {
             seen = seen.max(object.last.index);
             Ok(())
         })
+    }
+
+    /// Replays the segments with matching writes, if any of those writes may not have run.
+    fn find_refusals(&self, segments: &[Object]) -> Result<Refusals, Failure> {
+        let mut seen = Index(0);
+        let mut signs = Signs::default();
+        let mut matching = Vec::new();
+        let mut has_doubts = false;
+        self.archive.for_each_segment("searching", segments, |object, read, _| {
+            let (_, segment) = read?;
+            let mut has_matches = false;
+            for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
+                let matches =
+                    |writes: Vec<Write>| writes.iter().any(|write| write.matches(&self.args.filter));
+                let doubts = signs.doubts(entry);
+                has_matches = has_matches || matches(Write::all_of(entry, |_| true));
+                has_doubts = has_doubts
+                    || !doubts.is_empty() && matches(Write::all_of(entry, |at| doubts.contains(&at)));
+            }
+            matching.extend(has_matches.then_some(*object));
+            seen = seen.max(object.last.index);
+            Ok(())
+        })?;
+        let mut refusals = Refusals::default();
+        let replay = |window| {
+            let Some((plan, first)) = self.plan(window, &matching)? else { return Ok(()) };
+            replay_from(self.archive, &plan, first, |machine, entry, _| refusals.apply(machine, entry))
+        };
+        if has_doubts && let Err(failure) = self.catalog.windows().into_iter().try_for_each(replay) {
+            warn(format_args!("the list may include requests that were refused or repeated: {failure}"));
+        }
+        Ok(refusals)
     }
 
     /// Fails if an entry can't be decoded, because the search could miss a write in it. The
@@ -205,19 +243,13 @@ impl Search<'_> {
     /// key matching `--key`.
     fn replay_effects(&mut self, window: Window, segments: &[Object]) -> Result<(), Failure> {
         let Some((plan, first)) = self.plan(window, segments)? else { return Ok(()) };
-        let archive = self.archive;
         let filter = &self.args.filter;
-        let directory = temporary_directory()?;
-        let mut restoring = load_base(archive, &plan.base, directory.path())?;
-        replay(archive, &plan, OnCorruption::Warn, &mut restoring.machine, |machine, _, entries, progress| {
-            let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
-            machine.apply_all(earlier).map_err(not_applied)?;
-            searched.iter().try_for_each(|entry| {
-                self.names.learn(machine.users());
-                let mut writes = effects::apply(machine, entry, filter)?;
-                writes.retain(|write| write.has_command(filter));
-                self.print(Moment::of(machine), writes, progress)
-            })
+        let mut flushes = Flushes::default();
+        replay_from(self.archive, &plan, first, |machine, entry, progress| {
+            self.names.learn(machine.users());
+            let mut writes = effects::apply(machine, entry, filter, &mut flushes)?;
+            writes.retain(|write| write.has_command(filter));
+            self.print(Moment::of(machine), writes, progress)
         })
     }
 
@@ -241,6 +273,22 @@ impl Search<'_> {
         self.is_found = true;
         progress.suspend(|| write_result(&[lines.as_bytes()]))
     }
+}
+
+/// Replays a plan in `TMPDIR`, and leaves it to `apply` to apply each entry from `first` on.
+fn replay_from(
+    archive: &Archive,
+    plan: &Plan,
+    first: Index,
+    mut apply: impl FnMut(&mut Machine<StateStore>, &Entry, &Progress) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let directory = temporary_directory()?;
+    let mut restoring = load_base(archive, &plan.base, directory.path())?;
+    replay(archive, plan, OnCorruption::Warn, &mut restoring.machine, |machine, _, entries, progress| {
+        let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
+        machine.apply_all(earlier).map_err(not_applied)?;
+        searched.iter().try_for_each(|entry| apply(machine, entry, progress))
+    })
 }
 
 impl FilterArgs {

@@ -14,6 +14,8 @@ mod ledger;
 mod record;
 mod report;
 mod round;
+mod rules;
+mod summary;
 mod swap;
 mod tracker;
 
@@ -38,7 +40,7 @@ use crate::{
     selection::describe_end,
 };
 
-/// Exit code if there are conflicts, but nothing else has gone wrong.
+/// Exit code if the rules leave keys alone, but nothing else has gone wrong.
 const CONFLICTS: u8 = 2;
 
 const ROUNDS_MAX: usize = 6;
@@ -54,7 +56,7 @@ const STRICT_ROUNDS: usize = 2;
 /// unreachable, no write matches, or any key is left alone.
 pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     let since_ms = args.filter.since.expect("clap requires --since");
-    let mut tracker = Tracker::new(&args.filter, Ledger::create(group)?);
+    let mut tracker = Tracker::new(args, Ledger::create(group)?);
     let mut cluster = replay(args, since_ms, group, &mut tracker)?;
     let ends = || cluster.followers.iter().filter_map(|follower| follower.selected_until_ms);
     let until_ms = args.filter.until.unwrap_or(u64::MAX);
@@ -89,14 +91,10 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
              this run: start the archiver, and check them with `pontoon history --key`",
         ));
     }
-    match (totals.failed, totals.conflicts) {
-        (0, 0) => Ok(()),
-        (0, _) => Err(Failure::with_code(
-            CONFLICTS,
-            "conflicting keys are left alone: repair them by hand, or discard their later writes with --force",
-        )),
-        _ => Err(Failure::new("some keys could not be undone: fix the errors above, and run this again")),
+    if totals.failed > 0 {
+        return Err(Failure::new("some keys could not be undone: fix the errors above, and run this again"));
     }
+    totals.advice().map_or(Ok(()), |advice| Err(Failure::with_code(CONFLICTS, advice)))
 }
 
 /// Connects to the cluster, and replays its archive up to the present.

@@ -508,7 +508,7 @@ impl<S: Store> Machine<S> {
             }
         }
         if state.tracer.is_on {
-            state.tracer.end_step(None);
+            state.tracer.end_step(None, false);
             self.tracer = mem::take(&mut state.tracer);
         }
         self.sessions.write_changed(&mut state);

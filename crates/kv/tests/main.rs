@@ -50,6 +50,7 @@ mod split;
 mod step_limits;
 mod streams;
 mod subscriptions;
+mod traces;
 mod transcripts;
 mod turns;
 mod values;

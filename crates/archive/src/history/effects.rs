@@ -9,10 +9,13 @@ use pontoon_kv::{
     trace::{Effect, KeyChange},
 };
 
-use super::write::{Action, Write};
+use super::{
+    flushes::Flushes,
+    write::{Action, Write},
+};
 use crate::{
     args::FilterArgs,
-    history::writer::{Sender, proposals, read_past},
+    history::writer::{Sender, proposals},
     restore::not_applied,
 };
 
@@ -21,6 +24,7 @@ pub(super) fn apply<S: Store>(
     machine: &mut Machine<S>,
     entry: &Entry,
     filter: &FilterArgs,
+    flushes: &mut Flushes,
 ) -> Result<Vec<Write>, Failure> {
     let (mut past, steps) = machine.apply_traced(entry).map_err(not_applied)?;
     let mut decoded = None;
@@ -32,20 +36,13 @@ pub(super) fn apply<S: Store>(
             match effect {
                 // The request may have created the key just before its flush.
                 Effect::Flush if !changed.is_empty() && filter.has_database(*database) => is_flushed = true,
-                Effect::Flush => filter.scan(
-                    *database,
-                    |words| read_past(&past, *database, words),
-                    |_| {
-                        is_flushed = true;
-                        Ok(false)
-                    },
-                )?,
+                Effect::Flush => is_flushed = is_flushed || flushes.has_any(filter, *database, &past)?,
                 _ if !filter.has_key(*database, key) => {}
-                Effect::Write | Effect::Consumption => _ = changed.insert(key),
                 Effect::Expiry | Effect::FieldExpiry => {
                     writes.push(Write::anonymous(Action::Expiry(*database, key.clone())));
                 }
-                Effect::RemovalOfMissing | Effect::AdditionOfPresent => {}
+                _ if effect.is_write() => _ = changed.insert(key),
+                _ => {}
             }
         }
         if let Some(position) = step.position.filter(|_| is_flushed || !changed.is_empty())
@@ -55,6 +52,7 @@ pub(super) fn apply<S: Store>(
             let sender = Sender::of(command, *write_id);
             writes.extend(Write::of_request(command, &sender, culprits(command, &changed, is_flushed)));
         }
+        flushes.advance(filter, &step.changes);
         past.advance(step).map_err(not_applied)?;
     }
     Ok(writes)

@@ -66,10 +66,11 @@ impl Write {
         actions.into_iter().map(|action| Write { action, sender: sender.clone(), is_undo }).collect()
     }
 
-    /// Returns every write requested in an entry, whether or not it had any effect.
-    pub(super) fn all_of(entry: &Entry) -> Vec<Write> {
+    /// Returns every write requested in an entry, whether or not it had any effect. `is_wanted`
+    /// gets the position of each request.
+    pub(super) fn all_of(entry: &Entry, is_wanted: impl Fn(usize) -> bool) -> Vec<Write> {
         let mut writes = Vec::new();
-        for proposal in proposals(entry) {
+        for (_, proposal) in proposals(entry).into_iter().enumerate().filter(|(at, _)| is_wanted(*at)) {
             match proposal {
                 Proposal::Server { command, write_id, .. } => {
                     let parts = command.parts().iter().filter(|part| !part.is_read());

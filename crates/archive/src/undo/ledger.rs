@@ -5,14 +5,16 @@
 //! g GROUP NAME    the key belongs to this group
 //! s GROUP         the number of keys that have joined a group, if there are several
 //! i IMAGE NUMBER  one command of an old value
+//! w LIST NUMBER   the NAME of a key that a flush would make a conflict
 //! ```
 
 use std::{collections::BTreeMap, fmt::Display, mem, sync::Arc};
 
 use bytes::Bytes;
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_kv::{Database, Encoding, GroupId, Index, Reader, Reply, Store};
+use pontoon_kv::{Database, Encoding, GroupId, Index, Reader, Reply, Slot, Store};
 use pontoon_migrate::copy::Words;
+use pontoon_resp::cluster::SlotRange;
 use pontoon_storage::{StateOptions, StateStore};
 use sha2::{Digest, Sha256};
 
@@ -31,6 +33,7 @@ const RECORD: u8 = b'k';
 const MEMBER: u8 = b'g';
 const SIZE: u8 = b's';
 const COMMAND: u8 = b'i';
+const WATCHED: u8 = b'w';
 
 pub(super) struct Ledger {
     store: StateStore,
@@ -38,9 +41,21 @@ pub(super) struct Ledger {
     buffer_bytes: usize,
     batches: u64,
     last_id: u64,
+    /// The length of each watchlist.
+    watched: BTreeMap<Watchlist, u64>,
+    /// How much of each watchlist has been swept for a range of slots.
+    swept: BTreeMap<(Watchlist, Slot, Slot), u64>,
     /// Number of records.
     pub(super) len: u64,
     _directory: TemporaryDirectory,
+}
+
+/// A list of keys in one database, which [`Ledger::sweep`] visits once each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Watchlist {
+    pub(super) database: Database,
+    /// Whether the keys pass the filters. The others were only changed together with such keys.
+    pub(super) is_matching: bool,
 }
 
 /// The remaining part of a range of the store.
@@ -60,7 +75,7 @@ pub(super) struct Page {
 impl Cursor {
     /// All records, for [`Ledger::page`].
     pub(super) fn all() -> Cursor {
-        Cursor::of(vec![MEMBER])
+        Cursor { from: vec![MEMBER], to: vec![MEMBER + 1] }
     }
 
     /// The records of one group, for [`Ledger::page`].
@@ -68,14 +83,16 @@ impl Cursor {
         Cursor { from: key(MEMBER, group, &[]).into(), to: key(MEMBER, group + 1, &[]).into() }
     }
 
-    fn of(prefix: Vec<u8>) -> Cursor {
-        let mut to = prefix.clone();
-        *to.last_mut().expect("a prefix isn't empty") += 1;
-        Cursor { from: prefix, to }
-    }
-
     fn pass(&mut self, key: &[u8]) {
         self.from = [key, &[0]].concat();
+    }
+}
+
+impl Watchlist {
+    fn key(self, number: u64) -> Bytes {
+        [&[WATCHED, self.database.number(), self.is_matching.into()][..], &number.to_be_bytes()]
+            .concat()
+            .into()
     }
 }
 
@@ -90,6 +107,8 @@ impl Ledger {
             buffer_bytes: 0,
             batches: 0,
             last_id: 0,
+            watched: BTreeMap::new(),
+            swept: BTreeMap::new(),
             len: 0,
             _directory: directory,
         })
@@ -144,24 +163,42 @@ impl Ledger {
         Ok(large)
     }
 
-    /// Lets `change` edit each record of a database. It returns whether it has done so.
-    pub(super) fn edit_all(
+    /// Stores a record in a group of its own.
+    pub(super) fn detach(&mut self, record: &mut Record) -> Result<(), Failure> {
+        if self.size(record.group)? == 1 {
+            return self.update(record);
+        }
+        let old = record.clone();
+        record.group = self.new_id();
+        self.insert(record, Some(&old))
+    }
+
+    /// Has the next [sweep](Ledger::sweep) of a list visit a key.
+    pub(super) fn watch(&mut self, list: Watchlist, key: &[u8]) -> Result<(), Failure> {
+        let len = self.watched.entry(list).or_default();
+        let store_key = list.key(*len);
+        *len += 1;
+        self.write(store_key, Some(name(list.database, key).into()))
+    }
+
+    /// Visits the records in these slots that have been added to a list since its last sweep, so
+    /// that repeated flushes don't read the same records again.
+    pub(super) fn sweep(
         &mut self,
-        database: Database,
-        mut change: impl FnMut(&mut Record) -> bool,
+        list: Watchlist,
+        slots: SlotRange,
+        mut visit: impl FnMut(&mut Ledger, Record) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let mut cursor = Cursor::of(vec![RECORD, database.number()]);
-        loop {
-            let pairs = self.scan(&cursor, PAGE_RECORDS_MAX)?;
-            let Some((last, _)) = pairs.last() else { return Ok(()) };
-            cursor.pass(last);
-            for (_, encoded) in pairs {
-                let mut record = decode(encoded)?;
-                if change(&mut record) {
-                    self.update(&record)?;
-                }
+        let len = self.watched.get(&list).copied().unwrap_or_default();
+        let first = self.swept.insert((list, slots.first, slots.last), len).unwrap_or_default();
+        for number in first..len {
+            let name = self.read(&list.key(number))?.unwrap_or_default();
+            let record = decode(self.read(&record_key(&name))?.unwrap_or_default())?;
+            if slots.contains(Slot::of(&record.key)) {
+                visit(self, record)?;
             }
         }
+        Ok(())
     }
 
     /// Returns the next records, or `None` at the end.

@@ -16,8 +16,16 @@ pub(super) struct Record {
     pub(super) image: Image,
     /// That state's expiry, in Unix milliseconds.
     pub(super) expiry_ms: Option<u64>,
-    /// The first reason to leave the key alone.
+    /// The first write by someone else that restoring the key would override.
     pub(super) conflict: Option<String>,
+    /// The first event that may have handed out some of the key's data.
+    pub(super) consumed: Option<String>,
+    /// The first selected write that has raised a counter in the key by one.
+    pub(super) incremented: Option<String>,
+    /// Whether a selected write may have moved the key's data to another key of its group.
+    pub(super) is_source: bool,
+    /// Whether the key was missing from the cluster when it was last compared.
+    pub(super) is_gone: bool,
     /// The place in the log at which an undo has restored the image.
     pub(super) undone_at: Option<u64>,
     /// Whether the image's temporary key has been built.
@@ -89,6 +97,10 @@ impl Record {
             image,
             self.expiry_ms.map_or(Reply::Nil, number),
             self.conflict.as_deref().map_or(Reply::Nil, text),
+            self.consumed.as_deref().map_or(Reply::Nil, text),
+            self.incremented.as_deref().map_or(Reply::Nil, text),
+            number(self.is_source.into()),
+            number(self.is_gone.into()),
             self.undone_at.map_or(Reply::Nil, number),
             number(self.is_staged.into()),
             number(outcome),
@@ -103,8 +115,23 @@ impl Record {
         let bytes = |field: &Reply| if let Reply::Bytes(bytes) = field { Some(bytes.clone()) } else { None };
         let text = |field: &Reply| String::from_utf8(bytes(field)?.into()).ok();
         let Reply::Array(fields) = Reply::decode(encoded).ok()? else { return None };
-        let [database, key, group, origin, image, expiry_ms, conflict, undone_at, is_staged, outcome, reason] =
-            &fields[..]
+        let [
+            database,
+            key,
+            group,
+            origin,
+            image,
+            expiry_ms,
+            conflict,
+            consumed,
+            incremented,
+            is_source,
+            is_gone,
+            undone_at,
+            is_staged,
+            outcome,
+            reason,
+        ] = &fields[..]
         else {
             return None;
         };
@@ -121,6 +148,10 @@ impl Record {
             },
             expiry_ms: number(expiry_ms),
             conflict: text(conflict),
+            consumed: text(consumed),
+            incremented: text(incremented),
+            is_source: number(is_source)? == 1,
+            is_gone: number(is_gone)? == 1,
             undone_at: number(undone_at),
             is_staged: number(is_staged)? == 1,
             outcome: match number(outcome)? {

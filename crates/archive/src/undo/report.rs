@@ -9,18 +9,16 @@ use pontoon_cli_support::terminal::{
 use super::{
     ledger::{Cursor, Ledger},
     record::{Outcome, Record},
+    rules::Reason,
+    summary::{Action, Summary},
     tracker::Tracker,
 };
 use crate::{archive::warn, args::UndoArgs};
 
-/// The number of keys with each outcome.
-#[derive(Default)]
+/// The numbers of keys that need attention.
 pub(super) struct Totals {
-    restored: u64,
-    deleted: u64,
-    expired: u64,
-    unneeded: u64,
-    pub(super) conflicts: u64,
+    conflicts: u64,
+    handed_out: u64,
     pub(super) failed: u64,
 }
 
@@ -50,59 +48,130 @@ pub(super) fn selection(tracker: &Tracker, since_ms: u64, until_ms: u64) {
     }
 }
 
-/// Lists every key in a dry run, and otherwise only those that need attention.
+/// Prints the summary, and then every key in a dry run, or else those that need attention.
 pub(super) fn keys(ledger: &mut Ledger, args: &UndoArgs) -> Result<Totals, Failure> {
-    let mut totals = Totals::default();
+    let mut summary = Summary::default();
+    let mut has_lines = false;
+    let mut cursor = Cursor::all();
+    while let Some(page) = ledger.page(&mut cursor)? {
+        for record in &page.records {
+            let (action, remark) = describe(record, args);
+            summary.add(action, record.database, &record.key);
+            has_lines |= is_listed(action, &remark, args);
+        }
+    }
+    write_result(&[b"\n", summary.text().as_bytes(), b"\n"])?;
+    if has_lines {
+        list(ledger, args)?;
+    }
+    Ok(conclude(&summary, args))
+}
+
+fn list(ledger: &mut Ledger, args: &UndoArgs) -> Result<(), Failure> {
     let mut cursor = Cursor::all();
     while let Some(page) = ledger.page(&mut cursor)? {
         let mut lines = String::new();
-        for record in &page.records {
-            if let Some((word, remark)) = totals.count(record, args) {
-                let Record { database, key, .. } = record;
-                let line = format!("{word:8}  db {database}  \"{}\"  {remark}", key.escape_ascii());
+        for record @ Record { database, key, .. } in &page.records {
+            let (action, remark) = describe(record, args);
+            if is_listed(action, &remark, args) {
+                let line =
+                    format!("{:8}  db {database}  \"{}\"  {remark}", action.word(), key.escape_ascii());
                 lines.extend([line.trim_end(), "\n"]);
             }
         }
         write_result(&[lines.as_bytes()])?;
     }
-    let Totals { restored, deleted, expired, unneeded, conflicts, failed } = totals;
+    write_result(&[b"\n"])
+}
+
+/// Prints the totals. They repeat the number of revived keys, because a long list hides the summary.
+fn conclude(summary: &Summary, args: &UndoArgs) -> Totals {
+    let total = |action| summary.total(action);
+    let revived = total(Action::Revive);
+    let totals = Totals {
+        conflicts: total(Action::Conflict),
+        handed_out: total(Action::Consumed) + total(Action::Counter),
+        failed: total(Action::Failed),
+    };
     let [restore, delete] = if args.apply { ["restored", "deleted"] } else { ["to restore", "to delete"] };
     print_line(format_args!(
-        "keys {restore}: {restored}, {delete}: {deleted}, expired: {expired}, already as before: {unneeded}, \
-         conflicts: {conflicts}, failed: {failed}"
+        "keys {restore}: {}, {delete}: {}, expired: {}, already as before: {}, conflicts: {}, handed out: {}, \
+         skipped: {}, failed: {}",
+        revived + total(Action::Restore),
+        total(Action::Delete),
+        total(Action::Expired),
+        total(Action::Unneeded),
+        totals.conflicts,
+        totals.handed_out,
+        total(Action::Skip),
+        totals.failed
     ));
-    Ok(totals)
+    if revived > 0 {
+        let (verb, advice) = match args.apply {
+            true => ("came", "delete them again"),
+            false => ("would come", "exclude them with --skip"),
+        };
+        print_line(format_args!(
+            "Deleted keys that {verb} back to life: {revived}. If some were deleted on purpose, as by a logout, \
+             {advice}."
+        ));
+    }
+    totals
+}
+
+fn is_listed(action: Action, remark: &str, args: &UndoArgs) -> bool {
+    action != Action::Unneeded && (!args.apply || !remark.is_empty())
+}
+
+/// Returns what becomes of a key, and the reason if it needs attention.
+fn describe(record: &Record, args: &UndoArgs) -> (Action, String) {
+    match (&record.outcome, record.reason(args)) {
+        (Outcome::Open, _) if record.undone_at.is_some() => (Action::Unneeded, String::new()),
+        (Outcome::Open | Outcome::Conflict(_), Some(reason)) => match reason {
+            Reason::Skipped => (Action::Skip, String::new()),
+            Reason::Conflict(text) => (Action::Conflict, text.into()),
+            Reason::Consumed(text) => (Action::Consumed, text.into()),
+            Reason::Counter(text) => (Action::Counter, text.into()),
+        },
+        (Outcome::Open, None) => {
+            let remark = "it, or a key changed with it, may have changed after the end of the archive";
+            (Action::Conflict, remark.into())
+        }
+        (Outcome::Conflict(reason), None) => (Action::Conflict, reason.clone()),
+        (Outcome::Failed(reason), _) => (Action::Failed, reason.clone()),
+        (Outcome::Unneeded, _) => (Action::Unneeded, String::new()),
+        (Outcome::Expired, _) => (Action::Expired, "its old TTL has passed".into()),
+        // The log has shown a write between the last check and the swap.
+        (Outcome::Restored, Some(Reason::Conflict(reason))) if args.apply && record.undone_at.is_some() => {
+            (Action::Failed, format!("it was revived, although it had just been {reason}"))
+        }
+        (Outcome::Deleted, _) => (Action::Delete, overridden(record, args)),
+        (Outcome::Restored, _) if record.is_gone => (Action::Revive, overridden(record, args)),
+        (Outcome::Restored, _) => (Action::Restore, overridden(record, args)),
+    }
+}
+
+/// Says which rule a flag has overridden for a key, if any.
+fn overridden(record: &Record, args: &UndoArgs) -> String {
+    match (&record.conflict, record.repeat()) {
+        (Some(conflict), _) if args.force => format!("forced: {conflict}"),
+        (_, Some(repeat)) if args.force || args.allow_repeats => format!("allowed: {repeat}"),
+        _ => String::new(),
+    }
 }
 
 impl Totals {
-    /// Counts a key. If it's to be listed, returns the first and the last part of its line.
-    fn count(&mut self, record: &Record, args: &UndoArgs) -> Option<(&'static str, String)> {
-        let (total, word, remark) = match (&record.outcome, &record.conflict) {
-            (Outcome::Open, _) if record.undone_at.is_some() => (&mut self.unneeded, "", String::new()),
-            (Outcome::Open, None) => {
-                let remark = "it, or a key changed with it, may have changed after the end of the archive";
-                (&mut self.conflicts, "conflict", remark.into())
-            }
-            (Outcome::Open, Some(reason)) | (Outcome::Conflict(reason), _) => {
-                (&mut self.conflicts, "conflict", reason.clone())
-            }
-            (Outcome::Failed(reason), _) => (&mut self.failed, "failed", reason.clone()),
-            (Outcome::Unneeded, _) => (&mut self.unneeded, "", String::new()),
-            (Outcome::Expired, _) => (&mut self.expired, "expired", "its old TTL has passed".into()),
-            // The log has shown a write between the last check and the swap.
-            (Outcome::Restored, Some(reason)) if args.apply && !args.force && record.undone_at.is_some() => {
-                (&mut self.failed, "failed", format!("it was revived, although it had just been {reason}"))
-            }
-            (outcome, conflict) => {
-                let forced =
-                    conflict.as_ref().filter(|_| args.force).map(|reason| format!("forced: {reason}"));
-                match outcome {
-                    Outcome::Deleted => (&mut self.deleted, "delete", forced.unwrap_or_default()),
-                    _ => (&mut self.restored, "restore", forced.unwrap_or_default()),
-                }
-            }
-        };
-        *total += 1;
-        (!remark.is_empty() || !args.apply && !word.is_empty()).then_some((word, remark))
+    /// Says what to do about the keys that the rules have left alone, if there are any.
+    pub(super) fn advice(&self) -> Option<&'static str> {
+        match (self.conflicts, self.handed_out) {
+            (0, 0) => None,
+            (_, 0) => Some(
+                "conflicting keys are left alone: repair them by hand, or discard their later writes with --force",
+            ),
+            _ => Some(
+                "some keys are left alone: repair them by hand, or use --allow-repeats if jobs may run twice \
+                 and ids may repeat. --force also discards the later writes to conflicting keys",
+            ),
+        }
     }
 }

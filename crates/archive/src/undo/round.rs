@@ -138,8 +138,8 @@ impl<'a, 't> Round<'a, 't> {
     /// The outcome that a key forces on the other keys of its group.
     fn obstacle(&self, record: &Record) -> Option<Outcome> {
         let partner = || format!("changed together with {} in db {}", quoted(&record.key), record.database);
-        match (&record.conflict, &record.image) {
-            (Some(_), _) if !self.args.force => Some(Outcome::Conflict(partner())),
+        match (record.reason(self.args), &record.image) {
+            (Some(_), _) => Some(Outcome::Conflict(partner())),
             (_, Image::Unreadable(_)) => Some(Outcome::Failed(partner())),
             _ => None,
         }
@@ -147,8 +147,8 @@ impl<'a, 't> Round<'a, 't> {
 
     /// Leaves a key alone, for its own reason or else for that of its group.
     fn hold(&self, record: &mut Record, outcome: &Outcome) {
-        record.outcome = match (&record.conflict, &record.image) {
-            (Some(reason), _) if !self.args.force => Outcome::Conflict(reason.clone()),
+        record.outcome = match (record.reason(self.args), &record.image) {
+            (Some(reason), _) => Outcome::Conflict(reason.to_string()),
             (_, Image::Unreadable(reason)) => Outcome::Failed(reason.clone()),
             _ => outcome.clone(),
         };
@@ -204,6 +204,7 @@ impl<'a, 't> Round<'a, 't> {
             for (_, at, live) in group {
                 let record = &mut records[*at];
                 record.is_staged = live.staged.is_some();
+                record.is_gone = live.version.is_missing();
                 if self.args.force && live.likeness == Likeness::Different {
                     record.conflict.get_or_insert_with(|| "changed after the end of the archive".into());
                 }

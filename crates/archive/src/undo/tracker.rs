@@ -1,29 +1,32 @@
 //! Keeps the ledger up to date with the log: a selected write adds its keys, and any other write
-//! makes those that are in the ledger conflicts.
+//! makes those that are in the ledger conflicts. The [`rules`](super::rules) draw the conclusions.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{cell::LazyCell, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_archive_rules::{Moment, time};
 use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
 use pontoon_kv::{
-    Command, Database, EXPIRY_STREAM, Entry, Machine, Proposal, Proposals, Reply, Slot,
-    registry::{DENYOOM, LISTS_ELEMENTS},
+    Command, Database, EXPIRY_STREAM, Entry, Machine, Proposal, Proposals, Reply,
     trace::{Effect, KeyChange, Past},
 };
 use pontoon_migrate::copy::{STAGING_PREFIX, quoted};
+use pontoon_resp::cluster::{ShardId, SlotRange};
 use pontoon_storage::StateStore;
 
 use super::{
     image,
-    ledger::Ledger,
-    record::{Image, Outcome, Record},
+    ledger::{Ledger, Watchlist},
+    record::{Outcome, Record},
 };
 use crate::{
     archive::Archive,
-    args::{FilterArgs, UNDO_COMMAND},
-    history::writer::{Names, Sender, Writer, labels, read_past},
+    args::{FilterArgs, UNDO_COMMAND, UndoArgs},
+    history::{
+        flushes::Flushes,
+        writer::{Names, Sender, Writer, labels, read_past},
+    },
     restore::not_applied,
 };
 
@@ -31,8 +34,10 @@ use crate::{
 const WRITERS_MAX: usize = 20;
 
 pub(super) struct Tracker<'a> {
+    args: &'a UndoArgs,
     filter: &'a FilterArgs,
     pub(super) ledger: Ledger,
+    flushes: BTreeMap<ShardId, Flushes>,
     names: Names,
     /// Number of selected writes, in all and by the first few writers.
     pub(super) selected: u64,
@@ -65,11 +70,21 @@ struct Request<'a> {
     past: &'a Arc<Mutex<Past>>,
 }
 
+/// What one request has done to a key that it has changed.
+#[derive(Default, Clone, Copy)]
+struct Usage {
+    is_consumed: bool,
+    is_incremented: bool,
+    has_departed: bool,
+}
+
 impl Tracker<'_> {
-    pub(super) fn new(filter: &FilterArgs, ledger: Ledger) -> Tracker<'_> {
+    pub(super) fn new(args: &UndoArgs, ledger: Ledger) -> Tracker<'_> {
         Tracker {
-            filter,
+            args,
+            filter: &args.filter,
             ledger,
+            flushes: BTreeMap::new(),
             names: Names::default(),
             selected: 0,
             writers: BTreeMap::new(),
@@ -101,16 +116,25 @@ impl Tracker<'_> {
         };
         for step in steps {
             if let Some(position) = step.position
+                && !step.changes.is_empty()
                 && let Some(request) = request_at(&self.names, position)
             {
                 self.on_request(machine, &request, &step.changes)?;
             }
             for KeyChange { database, key, effect } in &step.changes {
                 // Expiry is nobody's work, but a revived timer would fire a second time.
-                if *effect == Effect::Expiry && machine.limits().records_expired(*database) {
-                    self.block(*database, key, || format!("its timer fired at {}", time(moment.unix_ms)))?;
+                if *effect == Effect::Expiry
+                    && machine.limits().records_expired(*database)
+                    && let Some(mut record) = self.ledger.get(*database, key)?
+                    && record.undone_at.is_none()
+                {
+                    record
+                        .consumed
+                        .get_or_insert_with(|| format!("its timer fired at {}", time(moment.unix_ms)));
+                    self.ledger.update(&record)?;
                 }
             }
+            self.flushes.entry(applied.archive.shard.id).or_default().advance(self.filter, &step.changes);
             past.lock().advance(step).map_err(not_applied)?;
         }
         Ok(())
@@ -122,42 +146,40 @@ impl Tracker<'_> {
         request: &Request,
         changes: &[KeyChange],
     ) -> Result<(), Failure> {
-        // Whether a command has consumed the key, for each changed key.
-        let mut written: BTreeMap<(Database, &Bytes), bool> = BTreeMap::new();
-        for change in changes.iter().filter(|change| change.effect.is_write()) {
-            *written.entry((change.database, &change.key)).or_default() |=
-                change.effect == Effect::Consumption || request.reads_and_trims(&change.key);
-        }
+        let with = |effect: Effect| changes.iter().filter(move |change| change.effect == effect);
         let mut keys = Vec::new();
-        for ((database, key), is_consumed) in written {
+        for ((database, key), usage) in usages(changes, self.args) {
             if !key.starts_with(STAGING_PREFIX.as_bytes()) && !self.on_undo(request, database, key)? {
-                keys.push((database, key, is_consumed));
+                keys.push((database, key, usage));
             }
         }
+        let has_changed = !keys.is_empty() || with(Effect::Flush).next().is_some();
         let is_anonymous = !self.filter.users.is_empty() && request.writer.user.is_none();
-        self.anonymous += u64::from(is_anonymous && self.may_match(request));
+        self.anonymous += u64::from(has_changed && is_anonymous && self.may_match(request));
         let matches = self.matches(request);
-        let flushes = changes.iter().filter(|change| change.effect == Effect::Flush);
         let mut has_flushed = false;
-        for KeyChange { database, .. } in flushes {
-            has_flushed |= self.on_flush(machine, request, *database, matches)?;
+        for KeyChange { database, .. } in with(Effect::Flush) {
+            self.block_database(machine, *database, matches, &|| request.blame("flushed"))?;
+            has_flushed |= matches && self.select_flushed(request, *database)?;
         }
         let is_selected =
             matches && keys.iter().any(|(database, key, _)| self.filter.has_key(*database, key));
         if is_selected {
-            let mut group = None;
-            for (database, key, is_consumed) in keys {
-                let record = self.select(request, database, key, is_consumed)?;
-                group = Some(self.ledger.join(group.unwrap_or(record.group), record)?);
-            }
+            let only_deletes =
+                changes.iter().all(|change| !change.effect.is_write() || change.effect == Effect::Deletion);
+            self.select_all(request, &keys, only_deletes)?;
         } else {
-            keys.iter()
-                .try_for_each(|(database, key, _)| self.block(*database, key, || request.blame("changed")))?;
-        }
-        for change in changes {
-            let is_unneeded = matches!(change.effect, Effect::RemovalOfMissing | Effect::AdditionOfPresent);
-            if is_unneeded && !is_selected && request.labels.is_empty() {
-                self.on_unneeded(request, change)?;
+            for (database, key, _) in keys {
+                self.block(database, key, || request.blame("changed"))?;
+            }
+            for KeyChange { database, .. } in with(Effect::Sweep) {
+                self.block_database(machine, *database, matches, &|| request.blame("its database changed"))?;
+            }
+            // Someone who revokes a key that is already missing doesn't want it back.
+            for KeyChange { database, key, .. } in with(Effect::Unchanged) {
+                if request.labels.is_empty() && !(matches && self.filter.has_key(*database, key)) {
+                    self.block(*database, key, || request.blame("written without effect"))?;
+                }
             }
         }
         if is_selected || has_flushed {
@@ -165,20 +187,6 @@ impl Tracker<'_> {
             if self.writers.len() < WRITERS_MAX || self.writers.contains_key(&request.writer) {
                 *self.writers.entry(request.writer.clone()).or_default() += 1;
             }
-        }
-        Ok(())
-    }
-
-    /// Someone who removes what is already missing, such as a revoked credential, doesn't want it
-    /// back. Likewise, someone who adds a member that is already present relies on it.
-    fn on_unneeded(&mut self, request: &Request, change: &KeyChange) -> Result<(), Failure> {
-        let KeyChange { database, key, effect } = change;
-        let is_addition = *effect == Effect::AdditionOfPresent;
-        let is_own = self.matches(request) && self.filter.has_key(*database, key);
-        let would_revert = |record: Record| is_addition || record.image != Image::Missing;
-        if !is_own && self.ledger.get(*database, key)?.is_some_and(would_revert) {
-            let verb = if is_addition { "added to again" } else { "deleted again" };
-            self.block(*database, key, || request.blame(verb))?;
         }
         Ok(())
     }
@@ -215,31 +223,44 @@ impl Tracker<'_> {
             record.undone_at = Some(request.place);
         } else if Some(origin) == record.undone_at {
             record.undone_at = None;
+            self.watch(database, key)?;
         } else {
             return Ok(false);
         }
         self.ledger.update(&record).map(|()| true)
     }
 
-    /// Returns whether the flush is selected for any key. Its keys don't form a group, and the
-    /// filters apply to each of them.
-    fn on_flush(
+    /// Adds the keys of a selected write to the ledger. They form a group, unless it `only_deletes`.
+    fn select_all(
         &mut self,
-        machine: &Machine<StateStore>,
         request: &Request,
-        database: Database,
-        matches: bool,
-    ) -> Result<bool, Failure> {
-        let filter = self.filter;
-        let members = machine.members();
-        let pin = members.pins.get(database.number());
-        self.ledger.edit_all(database, |record| {
-            let is_own = members.slots.contains(pin.unwrap_or_else(|| Slot::of(&record.key)));
-            is_own
-                && !(matches && filter.has_key(database, &record.key))
-                && block(record, || request.blame("flushed"))
-        })?;
-        if !matches || !filter.has_database(database) {
+        keys: &[(Database, &Bytes, Usage)],
+        only_deletes: bool,
+    ) -> Result<(), Failure> {
+        let consumes = keys.iter().any(|(.., usage)| usage.is_consumed);
+        let mut has_created = false;
+        if consumes {
+            for (database, key, _) in keys {
+                let exists = read_past(&request.past.lock(), *database, &["EXISTS".into(), (*key).clone()])?;
+                has_created |= exists == Reply::Integer(0);
+            }
+        }
+        let mut group = None;
+        for &(database, key, mut usage) in keys {
+            // A script may have stored what it has taken in the new key.
+            usage.has_departed |= usage.is_consumed && has_created;
+            let record = self.select(request, database, key, usage)?;
+            if !only_deletes && !record.is_detached(self.args) {
+                group = Some(self.ledger.join(group.unwrap_or(record.group), record)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the keys of a selected flush to the ledger, and returns whether there are any. They
+    /// don't form a group, and the filters apply to each of them.
+    fn select_flushed(&mut self, request: &Request, database: Database) -> Result<bool, Failure> {
+        if !self.filter.has_database(database) {
             return Ok(false);
         }
         let read = |words: &[Bytes]| read_past(&request.past.lock(), database, words);
@@ -250,15 +271,18 @@ impl Tracker<'_> {
                 "warning: a flush has also dropped the search indexes of database {database}: create them again"
             ));
         }
+        let shard = request.applied.archive.shard.id;
+        let flushes = self.flushes.remove(&shard).unwrap_or_default();
         let mut is_selected = false;
-        filter.scan(database, read, |key| {
+        flushes.visit(self.filter, database, read, |key| {
             if !key.starts_with(STAGING_PREFIX.as_bytes()) {
                 is_selected = true;
-                self.select(request, database, &key, false)?;
+                self.select(request, database, &key, Usage::default())?;
                 request.applied.progress.note(quoted(&key));
             }
             Ok(true)
         })?;
+        self.flushes.insert(shard, flushes);
         Ok(is_selected)
     }
 
@@ -268,7 +292,7 @@ impl Tracker<'_> {
         request: &Request,
         database: Database,
         key: &Bytes,
-        is_consumed: bool,
+        usage: Usage,
     ) -> Result<Record, Failure> {
         let mut record = match self.ledger.get(database, key)? {
             Some(record) if record.undone_at.is_none() => record,
@@ -285,20 +309,36 @@ impl Tracker<'_> {
                     image,
                     expiry_ms,
                     conflict: None,
+                    consumed: None,
+                    incremented: None,
+                    is_source: false,
+                    is_gone: false,
                     undone_at: None,
                     is_staged: false,
                     outcome: Outcome::Open,
                 };
                 self.ledger.insert(&record, undone.as_ref())?;
+                self.watch(database, key)?;
                 record
             }
         };
-        if (is_consumed || key == EXPIRY_STREAM)
-            && block(&mut record, || request.blame("could repeat jobs: consumed"))
-        {
-            self.ledger.update(&record)?;
+        let before = record.clone();
+        // An undo reads keys only to check them, and hands out nothing.
+        if usage.is_consumed && request.labels.is_empty() || key == EXPIRY_STREAM {
+            record.consumed.get_or_insert_with(|| request.blame("could repeat jobs: consumed"));
+        }
+        if usage.is_incremented {
+            record.incremented.get_or_insert_with(|| request.blame("could repeat ids: raised by one"));
+        }
+        record.is_source |= usage.has_departed;
+        if record != before {
+            store(&mut self.ledger, self.args, &mut record)?;
         }
         Ok(record)
+    }
+
+    fn watch(&mut self, database: Database, key: &[u8]) -> Result<(), Failure> {
+        self.ledger.watch(Watchlist { database, is_matching: self.filter.has_key(database, key) }, key)
     }
 
     /// Makes a key a conflict if it's in the ledger.
@@ -308,32 +348,68 @@ impl Tracker<'_> {
         key: &[u8],
         reason: impl FnOnce() -> String,
     ) -> Result<(), Failure> {
-        let Some(mut record) = self.ledger.get(database, key)? else { return Ok(()) };
-        if block(&mut record, reason) { self.ledger.update(&record) } else { Ok(()) }
+        let Some(record) = self.ledger.get(database, key)? else { return Ok(()) };
+        block(&mut self.ledger, self.args, record, reason)
+    }
+
+    /// Makes all of the shard's keys in a database conflicts. If the request `matches` the filters,
+    /// it's the mistake itself for the keys that match too.
+    fn block_database(
+        &mut self,
+        machine: &Machine<StateStore>,
+        database: Database,
+        matches: bool,
+        reason: &dyn Fn() -> String,
+    ) -> Result<(), Failure> {
+        let members = machine.members();
+        let slots = match members.pins.get(database.number()) {
+            None => members.slots,
+            Some(pin) if members.slots.contains(pin) => SlotRange::ALL,
+            Some(_) => return Ok(()),
+        };
+        let reason = LazyCell::new(reason);
+        for is_matching in [false, true].into_iter().filter(|is_matching| !(matches && *is_matching)) {
+            let visit = |ledger: &mut Ledger, record| block(ledger, self.args, record, || reason.clone());
+            self.ledger.sweep(Watchlist { database, is_matching }, slots, visit)?;
+        }
+        Ok(())
     }
 }
 
-/// Makes a record a conflict, unless it's one already or has been undone. Returns whether it did.
-fn block(record: &mut Record, reason: impl FnOnce() -> String) -> bool {
-    let is_new = record.conflict.is_none() && record.undone_at.is_none();
-    if is_new {
-        record.conflict = Some(reason());
+/// Sums up a request's effects for each key that it has changed.
+fn usages<'a>(changes: &'a [KeyChange], args: &UndoArgs) -> BTreeMap<(Database, &'a Bytes), Usage> {
+    let has_swapped = changes.iter().any(|change| change.effect == Effect::Sweep);
+    let mut usages: BTreeMap<_, Usage> = BTreeMap::new();
+    for KeyChange { database, key, effect } in changes.iter().filter(|change| change.effect.is_write()) {
+        let usage = usages.entry((*database, key)).or_default();
+        usage.is_consumed |= *effect == Effect::Consumption;
+        usage.is_incremented |= *effect == Effect::Increment;
+        // A swapped key keeps its name, so `--skip` leaves both of its copies alone.
+        usage.has_departed |= *effect == Effect::Departure || has_swapped && !args.skips(key);
     }
-    is_new
+    usages
+}
+
+/// Makes a record a conflict, unless it's one already or has been undone.
+fn block(
+    ledger: &mut Ledger,
+    args: &UndoArgs,
+    mut record: Record,
+    reason: impl FnOnce() -> String,
+) -> Result<(), Failure> {
+    if record.conflict.is_some() || record.undone_at.is_some() {
+        return Ok(());
+    }
+    record.conflict = Some(reason());
+    store(ledger, args, &mut record)
+}
+
+/// Stores a changed record, which leaves its group if it no longer holds that back.
+fn store(ledger: &mut Ledger, args: &UndoArgs, record: &mut Record) -> Result<(), Failure> {
+    if record.is_detached(args) { ledger.detach(record) } else { ledger.update(record) }
 }
 
 impl Request<'_> {
-    /// Whether a transaction lists a key's elements and then removes some, which is a pop by hand.
-    fn reads_and_trims(&self, key: &Bytes) -> bool {
-        let parts = self.command.parts();
-        let names_key = |part: &&Command| part.keys().any(|own| own == key);
-        let is_listing = |part: &Command| part.is_read() && part.spec().has(LISTS_ELEMENTS);
-        let Some(first) = parts.iter().position(|part| is_listing(part) && names_key(&part)) else {
-            return false;
-        };
-        parts[first..].iter().filter(names_key).any(|part| !part.is_read() && !part.spec().has(DENYOOM))
-    }
-
     /// Says who did something to a key, when, and with which command.
     fn blame(&self, verb: &str) -> String {
         let mut writes = self.command.parts().iter().filter(|part| !part.is_read());

@@ -13,7 +13,7 @@ use crate::{
     data::record::Stored,
     exec::spec::*,
     redis::{
-        argv::{Options, Word, integer},
+        argv::{Options, Word, integer, is_one},
         numbers::parse_integer,
     },
 };
@@ -39,6 +39,11 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Combines strings bit by bit"),
     spec(37, "bitfield", -2, WRITES, FIRST, Varies(flags_of_bitfield, "setbit"), bitfield)
         .changes(MODIFIES.union(KeyFlags::ACCESS))
+        .counts(|args| {
+            args[1..]
+                .array_windows()
+                .any(|[name, _, _, delta]| &*Word::new(name) == "incrby" && is_one(delta))
+        })
         .takes(
             "<key> [GET <type> <offset>|SET <type> <offset> <value>|INCRBY <type> <offset> \
              <increment>|OVERFLOW WRAP|SAT|FAIL]...",

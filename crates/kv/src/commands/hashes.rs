@@ -15,7 +15,11 @@ use crate::{
         read_ahead::Upcoming,
     },
     exec::{call::OpenKey, spec::*},
-    redis::{argv::integer, decimal::Decimal, numbers::parse_integer},
+    redis::{
+        argv::{integer, is_one},
+        decimal::Decimal,
+        numbers::parse_integer,
+    },
 };
 
 const READS: Class = class(&[READONLY]).of(Categories::HASH);
@@ -29,6 +33,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Sets fields, and returns how many are new"),
     spec(129, "hsetnx", 4, WRITES, FIRST, Writes("hset"), hsetnx)
         .changes(INSERTS)
+        .conditional(|_| true)
         .takes("<key> <field> <value>")
         .summary("Sets a field if it's missing"),
     spec(130, "hmset", -4, WRITES, FIRST, Writes("hset"), hmset)
@@ -64,9 +69,11 @@ pub(crate) const SPECS: &[Spec] = &[
         .takes("<key> <field>...")
         .summary("Removes fields, and returns how many existed"),
     spec(139, "hincrby", 4, WRITES, FIRST, Updates("hincrby"), hincrby)
+        .counts(|args| is_one(&args[2]))
         .takes("<key> <field> <increment>")
         .summary("Adds to the integer in a field"),
     spec(140, "hincrbyfloat", 4, WRITES, FIRST, Updates("hincrbyfloat"), hincrbyfloat)
+        .counts(|args| is_one(&args[2]))
         .takes("<key> <field> <increment>")
         .summary("Adds to the decimal number in a field"),
     spec(141, "hstrlen", 3, READS.and(FAST), FIRST, Inspects, hstrlen)

@@ -16,7 +16,11 @@ mod writes;
 pub(super) use self::writes::append_entries;
 use self::{reads::*, updates::*, writes::*};
 use super::subcommands::help;
-use crate::{CommandError, exec::spec::*};
+use crate::{
+    CommandError,
+    exec::spec::*,
+    redis::argv::{has_any, is_one},
+};
 
 const INSPECTS: Class = class(&[READONLY]).of(Categories::JSON);
 const READS: Class = INSPECTS.and(RETURNS_VALUES);
@@ -56,6 +60,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns the names in objects"),
     container(345, "json.debug", INSPECTS, DEBUG).summary("Describes a document"),
     spec(346, "json.set", -4, STORES, FIRST, Writes("json.set"), set)
+        .conditional(|args| has_any(&args[3..], &["nx", "xx"]))
         .takes("<key> <path> <json> [NX|XX] [FPHA <type>]")
         .summary("Sets a document, or values in it"),
     spec(347, "json.mset", -4, STORES, TRIPLES, Writes("json.mset"), mset)
@@ -79,6 +84,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .takes("<key> <path>")
         .summary("Negates booleans"),
     spec(353, "json.numincrby", 4, CHANGES, FIRST, Updates("json.numincrby"), numincrby)
+        .counts(|args| is_one(&args[2]))
         .takes("<key> <path> <number>")
         .summary("Adds to numbers"),
     spec(354, "json.nummultby", 4, CHANGES, FIRST, Updates("json.nummultby"), nummultby)

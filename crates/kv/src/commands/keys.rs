@@ -13,6 +13,7 @@ use crate::{
     data::{
         counts::key_bytes,
         record::{Stored, Value},
+        tracer,
     },
     exec::spec::*,
     redis::{
@@ -52,6 +53,7 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Renames a key, overwriting the destination"),
     spec(54, "renamenx", 3, WRITES.and(FAST), FIRST_TWO, Moves(BY_FUNCTION), renamenx)
         .changes(CREATES)
+        .conditional(|_| true)
         .takes("<key> <new-key>")
         .summary("Renames a key unless the destination exists"),
     spec(55, "copy", -3, TRANSFERS.and(DENYOOM), FIRST_TWO, Copies("copy_to"), copy)
@@ -159,8 +161,6 @@ fn del(call: &mut Call) -> Result<Reply, Failure> {
         if opened.exists() {
             call.remove(opened)?;
             removed += 1;
-        } else {
-            call.trace_missing(key);
         }
     }
     Ok(Reply::Integer(removed))
@@ -279,6 +279,8 @@ fn swapdb(call: &mut Call) -> Result<Reply, Failure> {
         return Err(OTHER_RECORDING.into());
     }
     call.audit(&[first, second]);
+    call.trace(first, b"", tracer::Effect::Sweep);
+    call.trace(second, b"", tracer::Effect::Sweep);
     let mut keys = BTreeSet::new();
     let mut bytes = 0;
     let bytes_max = call.buffer_bytes_max();

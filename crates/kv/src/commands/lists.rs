@@ -32,10 +32,12 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Adds elements at the end of a list"),
     spec(162, "lpushx", -3, WRITES.and(FAST), FIRST, Writes("lpush"), |call| push(call, End::Left, false))
         .changes(INSERTS)
+        .conditional(|_| true)
         .takes("<key> <element>...")
         .summary("Adds elements at the start of an existing list"),
     spec(163, "rpushx", -3, WRITES.and(FAST), FIRST, Writes("rpush"), |call| push(call, End::Right, false))
         .changes(INSERTS)
+        .conditional(|_| true)
         .takes("<key> <element>...")
         .summary("Adds elements at the end of an existing list"),
     spec(164, "lpop", -2, POPS.and(FAST), FIRST, Updates(BY_FUNCTION), |call| pop(call, End::Left))

@@ -36,6 +36,9 @@
 //! - **[`Effect`]**: the permissions that a user needs on the keys, and the name of the keyspace
 //!   event. A write that only adds, removes or replaces says so with `.changes(INSERTS)` or the
 //!   like, for its [`KeySpec`].
+//! - **Undo**: `pontoon undo` derives its rules from the spec. A write that increments a number
+//!   needs `.counts(function)`, and one with a condition may have `.conditional(function)`. Add
+//!   each new write to `cli/tests/archive/undo/commands.rs`.
 //! - **Syntax and summary**: `pontoon cli` shows them as hints, and in its `help`.
 //! - **[`RequestPolicy`]**: a command without keys needs a row in `exec/spec/routing.rs`.
 //! - **Subcommands**: a `container` lists their specs: see [`CommandTree`].

@@ -16,7 +16,7 @@ use pontoon_search::{Error, Index, Schema, printable};
 
 use crate::{
     Call, ClusterMode, CommandError, Failure, FeatureLevel, Limit, Reply,
-    data::read_ahead::Upcoming,
+    data::{read_ahead::Upcoming, tracer},
     exec::{
         acl::User,
         call::index::{StoredIndex, search_failure},
@@ -188,6 +188,7 @@ fn drop_with_documents(call: &mut Call, index: StoredIndex) -> Result<(), Failur
         call.remove(opened)?;
     }
     call.audit(&[call.database()]);
+    call.trace(call.database(), b"", tracer::Effect::Sweep);
     Ok(())
 }
 

@@ -18,7 +18,7 @@ use crate::{
     },
     exec::{call::OpenKey, spec::*},
     redis::{
-        argv::Word,
+        argv::{Word, is_one},
         numbers::{format_double, parse_double},
     },
 };
@@ -31,9 +31,11 @@ const POPS: Class = REMOVES.and(RETURNS_VALUES).and(CONSUMES).and(LISTS_ELEMENTS
 
 pub(crate) const SPECS: &[Spec] = &[
     spec(224, "zadd", -4, STORES.and(FAST).and(PUSHES), FIRST, Writes("zadd"), zadd)
+        .counts(|args| Add::parse(args).is_ok_and(|(add, first)| add.increments && is_one(&args[first])))
         .takes("<key> [NX|XX] [GT|LT] [CH] [INCR] {<score> <member>}...")
         .summary("Sets scores, and returns how many members are new"),
     spec(225, "zincrby", 4, STORES.and(FAST).and(PUSHES), FIRST, Updates(BY_FUNCTION), zincrby)
+        .counts(|args| is_one(&args[1]))
         .takes("<key> <increment> <member>")
         .summary("Adds to a score"),
     spec(226, "zrem", -3, REMOVES.and(CONSUMES).and(FAST), FIRST, Writes("zrem"), zrem)

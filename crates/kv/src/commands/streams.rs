@@ -21,6 +21,7 @@ use crate::{
         collection::{Direction, Group, Kind, Stream, StreamId},
         read_ahead::Upcoming,
         record::Value,
+        tracer,
     },
     exec::{call::OpenKey, spec::*},
 };
@@ -239,6 +240,7 @@ fn xadd(call: &mut Call) -> Result<Reply, Failure> {
     call.save(opened, stream.close())?;
     if trimmed > 0 {
         call.notify_of(&args[0], "xtrim");
+        call.trace(call.database(), &args[0], tracer::Effect::Consumption);
     }
     Ok(Reply::Bytes(id.text()))
 }

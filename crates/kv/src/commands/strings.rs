@@ -15,7 +15,7 @@ use crate::{
     data::record::Stored,
     exec::{call::OpenKey, spec::*},
     redis::{
-        argv::{Word, integer},
+        argv::{Word, has_any, integer, is_one},
         decimal::Decimal,
         numbers::parse_integer,
     },
@@ -33,6 +33,7 @@ pub(crate) const SPECS: &[Spec] = &[
     spec(2, "set", -3, WRITES.and(CHEAP).and(RETURNS_VALUES), FIRST, Varies(flags_of_set, "set"), set)
         .changes(MODIFIES.union(KeyFlags::ACCESS))
         .returns(count_of_set)
+        .conditional(|args| has_any(&args[2..], &["nx", "xx", "ifeq", "ifne", "ifdeq", "ifdne"]))
         .takes(
             "<key> <value> [NX|XX|IFEQ <value>|IFNE <value>|IFDEQ <digest>|IFDNE <digest>] [GET] [EX \
              <seconds>|PX <ms>|EXAT <unix-seconds>|PXAT <unix-ms>|KEEPTTL]",
@@ -53,19 +54,23 @@ pub(crate) const SPECS: &[Spec] = &[
         .takes("{<key> <value>}...")
         .summary("Sets several keys atomically"),
     spec(7, "incr", 2, WRITES.and(FAST), FIRST, Updates("incrby"), |call| add(call, 1))
+        .counts(|_| true)
         .takes("<key>")
         .summary("Adds 1 to an integer"),
     spec(8, "decr", 2, WRITES.and(FAST), FIRST, Updates("incrby"), |call| add(call, -1))
         .takes("<key>")
         .summary("Subtracts 1 from an integer"),
     spec(9, "incrby", 3, WRITES.and(FAST), FIRST, Updates("incrby"), incrby)
+        .counts(|args| is_one(&args[1]))
         .takes("<key> <increment>")
         .summary("Adds to an integer"),
     spec(10, "decrby", 3, WRITES.and(FAST), FIRST, Updates("incrby"), decrby)
+        .counts(|args| args[1] == "-1")
         .takes("<key> <decrement>")
         .summary("Subtracts from an integer"),
     spec(11, "setnx", 3, WRITES.and(FAST), FIRST, Writes("set"), setnx)
         .changes(CREATES)
+        .conditional(|_| true)
         .takes("<key> <value>")
         .summary("Sets a value if the key is missing"),
     spec(12, "getset", 3, WRITES.and(FAST).and(RETURNS_VALUES), FIRST, Updates("set"), getset)
@@ -85,10 +90,12 @@ pub(crate) const SPECS: &[Spec] = &[
         .takes("<key> <offset> <value>")
         .summary("Overwrites a part of a value"),
     spec(17, "incrbyfloat", 3, WRITES.and(FAST), FIRST, Updates("incrbyfloat"), incrbyfloat)
+        .counts(|args| is_one(&args[1]))
         .takes("<key> <increment>")
         .summary("Adds to a decimal number"),
     spec(18, "msetnx", -3, WRITES, PAIRS, Writes("set"), msetnx)
         .changes(CREATES)
+        .conditional(|_| true)
         .takes("{<key> <value>}...")
         .summary("Sets several keys if all of them are missing"),
     spec(19, "lcs", -3, READS, FIRST_TWO, Reads, lcs)
@@ -118,12 +125,14 @@ pub(crate) const SPECS: &[Spec] = &[
         .summary("Returns the hash of a value"),
     spec(26, "msetex", -4, WRITES, Keys::CountedPairs, Writes("set"), msetex)
         .changes(REPLACES)
+        .conditional(has_condition_after_pairs)
         .takes(
             "<numkeys> {<key> <value>}... [NX|XX] [EX <seconds>|PX <ms>|EXAT <unix-seconds>|PXAT \
              <unix-ms>|KEEPTTL]",
         )
         .summary("Sets several keys atomically, with an optional condition and TTL"),
     spec(27, "increx", -2, WRITES.and(FAST), FIRST, Updates(BY_FUNCTION), increx)
+        .counts(counters::adds_one)
         .takes(
             "<key> [BYINT <increment>|BYFLOAT <increment>] [LBOUND <min>] [UBOUND <max>] [SATURATE] [EX \
              <seconds>|PX <ms>|EXAT <unix-seconds>|PXAT <unix-ms>|PERSIST] [ENX]",
@@ -230,6 +239,10 @@ fn msetex(call: &mut Call) -> Result<Reply, Failure> {
         call.write_as(opened, value, expiry, events)?;
     }
     Ok(Reply::Integer(1))
+}
+
+fn has_condition_after_pairs(args: &[Bytes]) -> bool {
+    has_any(&args[1 + 2 * Keys::CountedPairs.positions(args).count()..], &["nx", "xx"])
 }
 
 /// Whether an option such as `EX` may follow the earlier one. As in Redis, it may be repeated.

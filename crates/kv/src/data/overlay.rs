@@ -33,7 +33,7 @@ use super::{
     reaper::Orphan,
     record::{Chunked, Head, Stored, Value},
     touches::Touches,
-    tracer::{Effect, Tracer},
+    tracer::{Effect, Note, Tracer},
     usage::Usage,
 };
 use crate::{
@@ -218,7 +218,7 @@ impl<'a> Overlay<'a> {
             databases: self.undo_databases.len(),
             indexes: self.indexes.mark(),
             touches: self.touches.list.len(),
-            traced: self.tracer.changes.len(),
+            traced: self.tracer.notes.len(),
             audits: self.audits.list.len(),
             outbox: self.outbox.mark(),
             import: self.import,
@@ -247,7 +247,7 @@ impl<'a> Overlay<'a> {
         }
         self.indexes.undo(savepoint.indexes);
         self.touches.list.truncate(savepoint.touches);
-        self.tracer.changes.truncate(savepoint.traced);
+        self.tracer.notes.truncate(savepoint.traced);
         self.audits.list.truncate(savepoint.audits);
         self.ledger.undo(self.savepoints.len());
         self.cleanup.undo(savepoint.cleanup);
@@ -280,7 +280,7 @@ impl<'a> Overlay<'a> {
     #[inline]
     pub(crate) fn trace(&mut self, database: Database, key: &[u8], effect: Effect) {
         if self.tracer.is_on {
-            self.tracer.add(database, key, effect);
+            self.tracer.add(database, key, Note::Effect(effect));
         }
     }
 

@@ -1,39 +1,44 @@
-//! Records what each request of a log entry has changed, for tools that replay an archive.
+//! Records what each request of a log entry has done to keys, for tools that replay an archive.
 //!
 //! Servers never trace. Unlike [touches](super::touches), a trace names databases, includes the
 //! changes that `WATCH` doesn't notice, and has no size limit.
+//!
+//! A trace is built in three stages. The overlay notes each changed head record. When a command
+//! ends, `exec::call::trace` classifies those notes by the command's spec. When the request ends,
+//! [`Tracer::end_step`] relates each removal to the reads before it.
 
-use std::mem;
+use std::{collections::BTreeSet, mem};
 
 use bytes::Bytes;
 
 use crate::{Database, WriteBatch};
 
-/// The commands that remove what their sender has named. Unlike a pop or a trim, they say that it
-/// must stay away, even if it's already missing. `DEL` reports each of its keys by itself.
-const REMOVALS: &str = "getdel delex hdel hgetdel lrem srem zrem xdel xdelex xack xackdel json.del \
-    json.forget persist hpersist";
-/// The commands that say that an element must be present. Those that only take a free place, such
-/// as `SETNX`, aren't listed, because their sender learns that it has lost.
-const ADDITIONS: &str = "sadd zadd geoadd pfadd setbit bf.add bf.madd bf.insert";
-
 /// What has happened to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The key was created or removed, or its value, expiry or consumer groups have changed.
+    /// The key was created, or its value, expiry or consumer groups have changed.
     Write,
-    /// A command that takes, moves or acknowledges queue elements has changed the key.
+    /// The key was removed without being read first.
+    Deletion,
+    /// The key has lost data that may have been handed out: the command consumes or trims a queue,
+    /// or the request has read the key before it removed something from it.
     Consumption,
-    /// A command has asked to remove the key, an element or a TTL that was already missing.
-    RemovalOfMissing,
-    /// A command has asked to add an element that the key already had.
-    AdditionOfPresent,
+    /// A counter in the key was raised by one, so it may have handed out an id.
+    Increment,
+    /// Some or all of the key's data has moved to another key.
+    Departure,
+    /// A write command has found nothing to change in the key. Errors, pops and failed conditions
+    /// don't count, because their senders don't rely on the outcome.
+    Unchanged,
     /// The key has expired.
     Expiry,
     /// Some or all fields of a hash have expired.
     FieldExpiry,
     /// The database was emptied. The key is empty.
     Flush,
+    /// A command such as `SWAPDB` would have changed any key of the database, had it existed. The
+    /// key is empty, and the keys that it did change have their own effects.
+    Sweep,
 }
 
 /// One effect on one key.
@@ -47,7 +52,7 @@ pub struct KeyChange {
     pub effect: Effect,
 }
 
-/// The changes of one request, or of the background work at the end of an entry.
+/// A request that has run, or the background work at the end of an entry.
 #[derive(Debug)]
 pub struct Step {
     /// The request's position among the entry's proposals, or `None` for background work.
@@ -58,67 +63,95 @@ pub struct Step {
     pub(crate) records: WriteBatch,
 }
 
+/// An [`Effect`], or something from which the end of the request derives one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Note {
+    Effect(Effect),
+    /// The running command has written or removed the key's head record.
+    Head {
+        is_removed: bool,
+    },
+    /// A command has returned some of the key's contents.
+    Read,
+    /// A command has copied the key's contents to another key.
+    Copy,
+    /// A command has removed elements from the key.
+    Removal,
+    /// A command has found no elements in the range that it was to remove from a queue.
+    EmptyTrim,
+}
+
 /// The trace of a batch. Callers check `is_on` first, which is all that a server pays.
 #[derive(Debug, Default)]
 pub(crate) struct Tracer {
     pub(crate) is_on: bool,
+    /// Whether the current request has executed a command. A repeated request gets its recorded
+    /// reply instead.
+    pub(crate) has_executed: bool,
     pub(crate) steps: Vec<Step>,
-    pub(super) changes: Vec<KeyChange>,
+    pub(crate) notes: Vec<(Database, Bytes, Note)>,
     pub(super) records: WriteBatch,
 }
 
 impl Effect {
     /// Whether a command has changed the key.
     pub fn is_write(self) -> bool {
-        matches!(self, Effect::Write | Effect::Consumption)
+        use Effect::*;
+        matches!(self, Write | Deletion | Consumption | Increment | Departure)
     }
 }
 
 impl Tracer {
     #[cold]
-    pub(crate) fn add(&mut self, database: Database, key: &[u8], effect: Effect) {
-        self.changes.push(KeyChange { database, key: Bytes::copy_from_slice(key), effect });
+    pub(crate) fn add(&mut self, database: Database, key: &[u8], note: Note) {
+        self.notes.push((database, Bytes::copy_from_slice(key), note));
     }
 
-    /// Notes what a command has asked for, if it has made no write from the `first` change on.
+    /// Ends a request, or with `None` the entry's background work. `has_reply` is false if the
+    /// request was refused or deferred.
     #[cold]
-    pub(crate) fn add_unneeded<'a>(
-        &mut self,
-        first: usize,
-        name: &str,
-        database: Database,
-        keys: impl Iterator<Item = &'a Bytes>,
-    ) {
-        let is_in = |names: &str| names.split(' ').any(|listed| listed == name);
-        let effect = if is_in(REMOVALS) {
-            Effect::RemovalOfMissing
-        } else if is_in(ADDITIONS) {
-            Effect::AdditionOfPresent
-        } else {
-            return;
-        };
-        if !self.changes[first..].iter().any(|change| change.effect.is_write()) {
-            keys.for_each(|key| self.add(database, key, effect));
-        }
-    }
-
-    /// Marks the writes from the `first` change on as those of a consuming command.
-    #[cold]
-    pub(crate) fn consume(&mut self, first: usize) {
-        for change in self.changes[first..].iter_mut().filter(|change| change.effect.is_write()) {
-            change.effect = Effect::Consumption;
-        }
-    }
-
-    #[cold]
-    pub(crate) fn end_step(&mut self, position: Option<usize>) {
+    pub(crate) fn end_step(&mut self, position: Option<usize>, has_reply: bool) {
+        let mut changes = resolve(mem::take(&mut self.notes));
         if position.is_none() {
             // The reaper also rewrites head records without changing what commands see.
-            self.changes.retain(|change| change.effect != Effect::Write);
+            changes.retain(|change| !change.effect.is_write());
         }
-        if !self.changes.is_empty() {
-            let changes = mem::take(&mut self.changes);
+        if mem::take(&mut self.has_executed) && has_reply || !changes.is_empty() {
             self.steps.push(Step { position, changes, records: mem::take(&mut self.records) });
         }
     }
+}
+
+/// Turns the notes of one request into effects.
+fn resolve(notes: Vec<(Database, Bytes, Note)>) -> Vec<KeyChange> {
+    let mut read = BTreeSet::new();
+    let mut copied = BTreeSet::new();
+    let mut changes = Vec::new();
+    for (database, key, note) in notes {
+        let name = (database, key);
+        let effect = match note {
+            Note::Read => {
+                read.insert(name);
+                continue;
+            }
+            Note::Copy => {
+                copied.insert(name);
+                continue;
+            }
+            // Listing a range and then trimming it is a pop by hand, and this one found nothing.
+            Note::EmptyTrim if read.contains(&name) => continue,
+            Note::EmptyTrim => Effect::Unchanged,
+            Note::Removal | Note::Effect(Effect::Deletion) if read.contains(&name) => Effect::Consumption,
+            Note::Effect(Effect::Deletion) if copied.contains(&name) => Effect::Departure,
+            Note::Head { is_removed: true } => Effect::Deletion,
+            Note::Removal | Note::Head { is_removed: false } => Effect::Write,
+            Note::Effect(effect) => effect,
+        };
+        if effect == Effect::Flush {
+            let taken = read.extract_if(.., |(of_read, _)| *of_read == database);
+            changes.extend(taken.map(|(_, key)| KeyChange { database, key, effect: Effect::Consumption }));
+        }
+        changes.push(KeyChange { database, key: name.1, effect });
+    }
+    changes
 }

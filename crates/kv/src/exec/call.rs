@@ -18,6 +18,7 @@ mod slots;
 mod space;
 mod strings;
 mod subscriptions;
+mod trace;
 mod writes;
 
 use std::{mem, ops::Range};
@@ -37,7 +38,7 @@ pub(crate) use self::{
 };
 use super::{
     command::{Args, Sender},
-    spec::{CONSUMES, INTERNAL, READONLY, RUNS_SCRIPT, Spec, USES_INDEXES},
+    spec::{INTERNAL, READONLY, RUNS_SCRIPT, Spec, USES_INDEXES},
 };
 use crate::{
     CachedStrings, ClockState, ClusterTime, Command, CommandError, Database, Failure, FeatureLevel, Limit,
@@ -173,16 +174,7 @@ impl<'a, 's> Call<'a, 's> {
             }
             self.budget.is_undone = result.is_err();
             if state.tracer.is_on {
-                let command = self.command;
-                if command.spec().has(CONSUMES) {
-                    state.tracer.consume(savepoint.traced);
-                }
-                state.tracer.add_unneeded(
-                    savepoint.traced,
-                    command.name(),
-                    command.database(),
-                    command.keys(),
-                );
+                trace::end_command(&mut state.tracer, savepoint.traced, self.command, result.as_ref().ok());
             }
             match &result {
                 Ok(_) => state.close_savepoint(),

@@ -38,6 +38,9 @@ type CountFunction = fn(&[Bytes]) -> usize;
 /// Function that returns the end from which a command pops: `Forward` for the first elements.
 type EndFunction = fn(&[Bytes]) -> Direction;
 
+/// Function that says whether a command's arguments have some property.
+type Predicate = fn(&[Bytes]) -> bool;
+
 /// Description of a command.
 #[derive(Clone, Copy)]
 pub struct Spec {
@@ -69,6 +72,10 @@ pub struct Spec {
     pub(crate) value_count: Option<CountFunction>,
     /// `None`: the command doesn't pop from one end of its first key.
     pub(crate) popped_end: Option<EndFunction>,
+    /// See [`Spec::conditional`].
+    pub(crate) is_conditional: Option<Predicate>,
+    /// See [`Spec::counts`].
+    pub(crate) adds_one: Option<Predicate>,
 }
 
 /// Describes a command of the state machine.
@@ -99,6 +106,8 @@ pub(crate) const fn spec(
         block: None,
         value_count: None,
         popped_end: None,
+        is_conditional: None,
+        adds_one: None,
     }
 }
 
@@ -152,6 +161,19 @@ impl Spec {
     /// Says that the command returns elements from one end of its first key, which is a queue.
     pub(crate) const fn pops(self, end: EndFunction) -> Spec {
         Spec { popped_end: Some(end), class: self.class.and(LISTS_ELEMENTS), ..self }
+    }
+
+    /// Says with which arguments the command writes only if a condition holds, as `SET NX` does.
+    /// If it then does nothing, `pontoon undo` ignores it. Never mark a removal: its sender relies
+    /// on the data being gone, whatever the reply is.
+    pub(crate) const fn conditional(self, is_conditional: Predicate) -> Spec {
+        Spec { is_conditional: Some(is_conditional), ..self }
+    }
+
+    /// Says with which arguments the command raises a counter by one. Such a counter may issue ids,
+    /// so `pontoon undo` doesn't rewind it.
+    pub(crate) const fn counts(self, adds_one: Predicate) -> Spec {
+        Spec { adds_one: Some(adds_one), ..self }
     }
 
     /// The command name, and the subcommand name if there is one.

@@ -168,7 +168,7 @@ impl EntryApplier<'_, '_> {
                 background::after_request(self.state, &self.members.limits)?;
             }
             if self.state.tracer.is_on {
-                self.state.tracer.end_step(Some(position));
+                self.state.tracer.end_step(Some(position), matches!(outcome, Outcome::Reply(_)));
             }
             if let Proposal::Server { session, seq, command, .. } = proposal {
                 let steps = self.state.usage.steps - steps_before;

@@ -24,8 +24,8 @@ pub struct Past {
 }
 
 impl<S: Store> Machine<S> {
-    /// Applies the next entry. Returns the state before its first step, and the steps that have
-    /// affected any key.
+    /// Applies the next entry. Returns the state before its first step, and a step for each
+    /// request that has run. A request that was refused, deferred or repeated has none.
     ///
     /// # Errors
     ///

@@ -4,7 +4,7 @@ use std::{ops::Deref, slice};
 
 use bytes::Bytes;
 
-use super::numbers::parse_integer;
+use super::numbers::{parse_double, parse_integer};
 use crate::CommandError;
 
 /// Optional arguments of a command: words in any case, some followed by a value.
@@ -41,6 +41,16 @@ impl<'a> Options<'a> {
 
 pub(crate) fn integer(text: &[u8]) -> Result<i64, CommandError> {
     parse_integer(text).ok_or(CommandError::NOT_AN_INTEGER)
+}
+
+/// Whether any of the arguments is one of these lowercase options.
+pub(crate) fn has_any(args: &[Bytes], options: &[&str]) -> bool {
+    args.iter().any(|arg| options.contains(&&*Word::new(arg)))
+}
+
+/// Whether the argument is the number 1, in any spelling.
+pub(crate) fn is_one(text: &[u8]) -> bool {
+    parse_double(text) == Some(1.0)
 }
 
 /// Argument in lower case, without an allocation. Empty if the argument is longer than any option.

@@ -14,7 +14,7 @@ use crate::{
     },
     exec::spec::*,
     redis::{
-        argv::{Options, Word, integer},
+        argv::{Options, Word, has_any, integer},
         numbers::parse_integer,
     },
 };
@@ -57,6 +57,7 @@ pub(crate) const SPECS: &[Spec] = &[
         )
         .summary("Returns the values of fields, and changes when they expire"),
     spec(155, "hsetex", -6, WRITES, FIRST, Writes(BY_FUNCTION), hsetex)
+        .conditional(|args| has_any(&args[1..2], &["fnx", "fxx"]))
         .takes(
             "<key> [FNX|FXX] [EX <seconds>|PX <ms>|EXAT <unix-seconds>|PXAT <unix-ms>|KEEPTTL] FIELDS \
              <numfields> {<field> <value>}...",

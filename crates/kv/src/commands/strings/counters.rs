@@ -6,7 +6,11 @@ use super::{DIGITS_PER_STEP, decimal_of, integer_of, parse_expiry};
 use crate::{
     Call, CommandError, Failure, Reply,
     exec::call::OpenKey,
-    redis::{argv::Word, decimal::Decimal, numbers::parse_integer},
+    redis::{
+        argv::{Word, is_one},
+        decimal::Decimal,
+        numbers::parse_integer,
+    },
 };
 
 /// Arguments of `INCREX` after the key.
@@ -62,6 +66,13 @@ pub(super) fn increx(call: &mut Call) -> Result<Reply, Failure> {
         call.write_as(opened, &new, old, &[event])?;
     }
     Ok(reply)
+}
+
+/// Whether the increment of an `INCREX` is one, which is the default.
+pub(super) fn adds_one(args: &[Bytes]) -> bool {
+    let delta =
+        args[1..].array_windows().find(|[option, _]| matches!(&*Word::new(option), "byint" | "byfloat"));
+    delta.is_none_or(|[_, number]| is_one(number))
 }
 
 /// The new value unless it was refused, and the parts of the reply.

@@ -14,7 +14,7 @@ use crate::{
         index::ChangeKind,
         record::{Head, Revision, Value},
         removals::Removal,
-        tracer::Effect,
+        tracer::Note,
     },
     store::{
         arena::Arena,
@@ -118,7 +118,7 @@ impl Overlay<'_> {
         // Removing the record of an expired or flushed key changes nothing.
         let has_existed = old.is_some_and(|old| old.end().is_none_or(|end| end > self.expired_until()));
         if has_existed || new.is_some() {
-            self.tracer.add(database, key, Effect::Write);
+            self.tracer.add(database, key, Note::Head { is_removed: new.is_none() });
         }
     }
 

@@ -5,10 +5,7 @@ use bytes::Bytes;
 use super::Call;
 use crate::{
     Audience, ClusterTime, CommandError, Database, Failure, FixedLimit, Reply,
-    data::{
-        record::{Head, Stored, Value},
-        tracer::Effect,
-    },
+    data::record::{Head, Stored, Value},
     mutants::{Mutant, planted},
     store::layout::{CHUNK_BYTES, database_of},
 };
@@ -224,12 +221,6 @@ impl Call<'_, '_> {
     /// Removes a key, if it exists.
     pub(crate) fn remove(&mut self, opened: OpenKey<'_>) -> Result<(), Failure> {
         self.remove_as(opened, "del")
-    }
-
-    /// Notes that the client wants a key gone that is already missing.
-    pub(crate) fn trace_missing(&mut self, key: &[u8]) {
-        let database = self.database();
-        self.log().trace(database, key, Effect::RemovalOfMissing);
     }
 
     /// Like [`Call::remove`], but keyspace notifications name this event.
