@@ -14,7 +14,9 @@ mod ledger;
 mod record;
 mod report;
 mod round;
+mod rules;
 mod scope;
+mod summary;
 mod swap;
 mod tracker;
 
@@ -41,7 +43,7 @@ use crate::{
     selection::describe_end,
 };
 
-/// Exit code if there are conflicts, but nothing else has gone wrong.
+/// Exit code if the rules leave keys alone, but nothing else has gone wrong.
 const CONFLICTS: u8 = 2;
 
 const ROUNDS_MAX: usize = 6;
@@ -57,7 +59,7 @@ const STALLED: &str = "because the archive is behind the cluster, so other clien
 /// unreachable, no write matches, or any key is left alone.
 pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     let since_ms = args.filter.since.expect("clap requires --since");
-    let mut tracker = Tracker::new(&args.filter, Ledger::create(group)?);
+    let mut tracker = Tracker::new(args, Ledger::create(group)?);
     let mut cluster = replay(args, group, &mut tracker)?;
     let until_ms = cluster.followers.iter().map(|follower| follower.scope.until_ms(&args.filter)).max();
     report::selection(&tracker, since_ms, until_ms.unwrap_or_default());
@@ -86,14 +88,10 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     if cluster.stalled().is_some() && !args.force {
         return Err(Failure::new(format_args!("this plan can't be applied, {STALLED}")));
     }
-    match (totals.failed, totals.conflicts) {
-        (0, 0) => Ok(()),
-        (0, _) => Err(Failure::with_code(
-            CONFLICTS,
-            "conflicting keys are left alone: repair them by hand, or discard their later writes with --force",
-        )),
-        _ => Err(Failure::new("some keys could not be undone: fix the errors above, and run this again")),
+    if totals.failed > 0 {
+        return Err(Failure::new("some keys could not be undone: fix the errors above, and run this again"));
     }
+    totals.advice().map_or(Ok(()), |advice| Err(Failure::with_code(CONFLICTS, advice)))
 }
 
 /// Connects to the cluster, and replays its archive up to the present.
