@@ -6,7 +6,9 @@
 //!    and notes any other write to it. All of that goes into the `ledger`, which is on disk.
 //! 3. A `round` compares the live keys with the end of the replay, and `swap`s in the images of
 //!    those that are the same. The others wait for the next round, after the replay has caught up.
+//! 4. The replay then reaches those swaps, and the `check` takes back any that were wrong.
 
+mod check;
 mod cluster;
 mod follower;
 mod image;
@@ -26,14 +28,14 @@ use pontoon_cli_support::{
     terminal::{failure::Failure, output::print_line},
 };
 use pontoon_kv::GroupId;
-use pontoon_migrate::copy::{Target, on_key};
+use pontoon_migrate::copy::Target;
 
 use self::{
     cluster::Cluster,
     follower::Follower,
     image::Clocks,
-    ledger::{Cursor, Ledger},
-    round::Round,
+    ledger::Ledger,
+    round::{ROUNDS_MAX, Round, Task},
     scope::Scope,
     tracker::Tracker,
 };
@@ -45,8 +47,6 @@ use crate::{
 
 /// Exit code if the rules leave keys alone, but nothing else has gone wrong.
 const CONFLICTS: u8 = 2;
-
-const ROUNDS_MAX: usize = 6;
 
 const STALLED: &str = "because the archive is behind the cluster, so other clients' latest writes are unknown: start \
     the archiver or raise --wait, or else discard those writes with --force";
@@ -70,8 +70,8 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
             time(since_ms)
         )));
     }
-    let decided = decide(args, &mut cluster, &mut tracker);
-    decided.and(discard_staged(&mut cluster, &mut tracker.ledger))?;
+    let decided = decide(args, &mut cluster, &mut tracker, group);
+    decided.and(cluster.discard_staged(&mut tracker.ledger))?;
     let totals = report::keys(&mut tracker.ledger, args)?;
     if !args.apply {
         print_line("This was a dry run. To change the keys, add --apply.");
@@ -89,7 +89,9 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
         return Err(Failure::new(format_args!("this plan can't be applied, {STALLED}")));
     }
     if totals.failed > 0 {
-        return Err(Failure::new("some keys could not be undone: fix the errors above, and run this again"));
+        return Err(Failure::new(
+            "some keys could not be undone: fix the errors above and run this again, or repair the keys by hand",
+        ));
     }
     totals.advice().map_or(Ok(()), |advice| Err(Failure::with_code(CONFLICTS, advice)))
 }
@@ -180,11 +182,22 @@ fn open(args: &UndoArgs, target: &mut Target, group: GroupId) -> Result<Vec<Arch
     target.shards().map(|shard| of_shard(shard.id())).collect()
 }
 
-/// Runs rounds until every key has an outcome, or the archive can't tell any more.
-fn decide(args: &UndoArgs, cluster: &mut Cluster, tracker: &mut Tracker) -> Result<(), Failure> {
+/// Runs rounds until every key has an outcome, or the archive can't tell any more. Then checks the
+/// result.
+fn decide(
+    args: &UndoArgs,
+    cluster: &mut Cluster,
+    tracker: &mut Tracker,
+    group: GroupId,
+) -> Result<(), Failure> {
     cluster.check(args)?;
+    // An earlier run may have been interrupted before its check.
+    if tracker.has_faults {
+        let wrong = check::find(&mut tracker.ledger)?;
+        check::take_back(args, cluster, tracker, &wrong, group)?;
+    }
     for _ in 0..ROUNDS_MAX {
-        let has_open = Round::new(args, cluster, tracker).run()?;
+        let has_open = Round::new(args, cluster, Task::Restore(tracker)).run()?;
         if has_open || args.apply {
             cluster.catch_up(args, tracker)?;
             cluster.check(args)?;
@@ -193,18 +206,7 @@ fn decide(args: &UndoArgs, cluster: &mut Cluster, tracker: &mut Tracker) -> Resu
             break;
         }
     }
-    Ok(())
-}
-
-/// Deletes the temporary keys of large values that weren't restored after all.
-fn discard_staged(cluster: &mut Cluster, ledger: &mut Ledger) -> Result<(), Failure> {
-    let mut cursor = Cursor::all();
-    while let Some(page) = ledger.page(&mut cursor)? {
-        for record in page.records.iter().filter(|record| record.is_staged) {
-            let (shard, _) = cluster.route(record);
-            let removal = record.staging_name().map(|name| on_key("DEL", name, &[]));
-            cluster.target.execute_on(shard, removal.as_slice())?;
-        }
-    }
-    Ok(())
+    let wrong = check::find(&mut tracker.ledger)?;
+    check::take_back(args, cluster, tracker, &wrong, group)?;
+    check::conclude(args, &mut tracker.ledger, &wrong)
 }

@@ -9,6 +9,7 @@ use pontoon_migrate::copy::{Target, Words, on_key};
 
 use super::{
     follower::{Follower, State},
+    ledger::{Cursor, Ledger},
     record::Record,
     swap::{Version, read_digest},
     tracker::Tracker,
@@ -79,6 +80,19 @@ impl Cluster {
             ))),
             _ => Ok(()),
         }
+    }
+
+    /// Deletes the temporary keys of large values that weren't restored after all.
+    pub(super) fn discard_staged(&mut self, ledger: &mut Ledger) -> Result<(), Failure> {
+        let mut cursor = Cursor::all();
+        while let Some(page) = ledger.page(&mut cursor)? {
+            for record in page.records.iter().filter(|record| record.is_staged) {
+                let (shard, _) = self.route(record);
+                let removal = record.staging_name().map(|name| on_key("DEL", name, &[]));
+                self.target.execute_on(shard, removal.as_slice())?;
+            }
+        }
+        Ok(())
     }
 
     /// Also selects the record's database for the target's next requests.

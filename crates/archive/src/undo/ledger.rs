@@ -238,7 +238,8 @@ impl Ledger {
             .collect())
     }
 
-    fn size(&self, group: u64) -> Result<u64, Failure> {
+    /// The number of keys that have joined a group, including any that have left it since.
+    pub(super) fn size(&self, group: u64) -> Result<u64, Failure> {
         let size = self.read(&key(SIZE, group, &[]))?;
         Ok(size.and_then(|size| size.first_chunk().copied()).map_or(1, u64::from_be_bytes))
     }

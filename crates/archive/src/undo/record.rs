@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use pontoon_kv::{Database, Encoding, Reply};
+use pontoon_migrate::copy::quoted;
 
 /// A key that a selected write has changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,8 +27,14 @@ pub(super) struct Record {
     pub(super) is_source: bool,
     /// Whether the key was missing from the cluster when it was last compared.
     pub(super) is_gone: bool,
+    /// The place in the log of the latest write by someone else, or of a timer's firing, or 0.
+    pub(super) written_at: u64,
     /// The place in the log at which an undo has restored the image.
     pub(super) undone_at: Option<u64>,
+    /// The state that the undo has replaced, with its expiry, if it may have to be taken back.
+    pub(super) replaced: Option<(Image, Option<u64>)>,
+    /// Why an undo has left the key wrong, such as a write that it has overridden unseen.
+    pub(super) fault: Option<String>,
     /// Whether the image's temporary key has been built.
     pub(super) is_staged: bool,
     pub(super) outcome: Outcome,
@@ -61,6 +68,46 @@ pub(super) enum Outcome {
 }
 
 impl Record {
+    /// Creates the open record of a key, from its image and expiry before the request at `origin`.
+    pub(super) fn new(
+        database: Database,
+        key: Bytes,
+        group: u64,
+        origin: u64,
+        (image, expiry_ms): (Image, Option<u64>),
+    ) -> Record {
+        Record {
+            database,
+            key,
+            group,
+            origin,
+            image,
+            expiry_ms,
+            conflict: None,
+            consumed: None,
+            incremented: None,
+            is_source: false,
+            is_gone: false,
+            written_at: 0,
+            undone_at: None,
+            replaced: None,
+            fault: None,
+            is_staged: false,
+            outcome: Outcome::Open,
+        }
+    }
+
+    /// Whether the log shows a restore that this run has sent. Even a refused swap may have
+    /// restored some of its keys.
+    pub(super) fn is_restored_by_this_run(&self) -> bool {
+        self.undone_at.is_some() && !matches!(self.outcome, Outcome::Open | Outcome::Conflict(_))
+    }
+
+    /// The reason that this key gives the others of its group to be left alone.
+    pub(super) fn as_partner(&self) -> String {
+        format!("changed together with {} in db {}", quoted(&self.key), self.database)
+    }
+
     /// Whether the key has yet to be decided.
     pub(super) fn is_open(&self) -> bool {
         self.outcome == Outcome::Open && self.undone_at.is_none()
@@ -74,7 +121,7 @@ impl Record {
     pub(super) fn encode(&self) -> Bytes {
         let number = |number: u64| Reply::Integer(number.cast_signed());
         let text = |text: &str| Reply::Bytes(text.to_string().into());
-        let image = match &self.image {
+        let image = |image: &Image| match image {
             Image::Missing => Reply::Nil,
             Image::Dump(id) => number(*id),
             Image::Pages(id, name) => Reply::Array(vec![number(*id), Reply::Bytes(name.clone())]),
@@ -94,14 +141,19 @@ impl Record {
             Reply::Bytes(self.key.clone()),
             number(self.group),
             number(self.origin),
-            image,
+            image(&self.image),
             self.expiry_ms.map_or(Reply::Nil, number),
             self.conflict.as_deref().map_or(Reply::Nil, text),
             self.consumed.as_deref().map_or(Reply::Nil, text),
             self.incremented.as_deref().map_or(Reply::Nil, text),
             number(self.is_source.into()),
             number(self.is_gone.into()),
+            number(self.written_at),
             self.undone_at.map_or(Reply::Nil, number),
+            self.replaced.as_ref().map_or(Reply::Nil, |(old, expiry_ms)| {
+                Reply::Array(vec![image(old), expiry_ms.map_or(Reply::Nil, number)])
+            }),
+            self.fault.as_deref().map_or(Reply::Nil, text),
             number(self.is_staged.into()),
             number(outcome),
             text(reason),
@@ -114,6 +166,14 @@ impl Record {
             |field: &Reply| if let Reply::Integer(n) = field { Some(n.cast_unsigned()) } else { None };
         let bytes = |field: &Reply| if let Reply::Bytes(bytes) = field { Some(bytes.clone()) } else { None };
         let text = |field: &Reply| String::from_utf8(bytes(field)?.into()).ok();
+        let decode_image = |image: &Reply| {
+            Some(match image {
+                Reply::Nil => Image::Missing,
+                Reply::Integer(_) => Image::Dump(number(image)?),
+                Reply::Array(parts) => Image::Pages(number(parts.first()?)?, bytes(parts.get(1)?)?),
+                reason => Image::Unreadable(text(reason)?),
+            })
+        };
         let Reply::Array(fields) = Reply::decode(encoded).ok()? else { return None };
         let [
             database,
@@ -127,7 +187,10 @@ impl Record {
             incremented,
             is_source,
             is_gone,
+            written_at,
             undone_at,
+            replaced,
+            fault,
             is_staged,
             outcome,
             reason,
@@ -140,19 +203,20 @@ impl Record {
             key: bytes(key)?,
             group: number(group)?,
             origin: number(origin)?,
-            image: match image {
-                Reply::Nil => Image::Missing,
-                Reply::Integer(_) => Image::Dump(number(image)?),
-                Reply::Array(parts) => Image::Pages(number(parts.first()?)?, bytes(parts.get(1)?)?),
-                reason => Image::Unreadable(text(reason)?),
-            },
+            image: decode_image(image)?,
             expiry_ms: number(expiry_ms),
             conflict: text(conflict),
             consumed: text(consumed),
             incremented: text(incremented),
             is_source: number(is_source)? == 1,
             is_gone: number(is_gone)? == 1,
+            written_at: number(written_at)?,
             undone_at: number(undone_at),
+            replaced: match replaced {
+                Reply::Array(parts) => Some((decode_image(parts.first()?)?, number(parts.get(1)?))),
+                _ => None,
+            },
+            fault: text(fault),
             is_staged: number(is_staged)? == 1,
             outcome: match number(outcome)? {
                 0 => Outcome::Open,

@@ -141,10 +141,6 @@ fn describe(record: &Record, args: &UndoArgs) -> (Action, String) {
         (Outcome::Failed(reason), _) => (Action::Failed, reason.clone()),
         (Outcome::Unneeded, _) => (Action::Unneeded, String::new()),
         (Outcome::Expired, _) => (Action::Expired, "its old TTL has passed".into()),
-        // The log has shown a write between the last check and the swap.
-        (Outcome::Restored, Some(Reason::Conflict(reason))) if args.apply && record.undone_at.is_some() => {
-            (Action::Failed, format!("it was revived, although it had just been {reason}"))
-        }
         (Outcome::Deleted, _) => (Action::Delete, overridden(record, args)),
         (Outcome::Restored, _) if record.is_gone => (Action::Revive, overridden(record, args)),
         (Outcome::Restored, _) => (Action::Restore, overridden(record, args)),

@@ -1,7 +1,7 @@
 //! One pass over the ledger, which decides every open key that the archive has caught up with.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     mem,
     time::{Duration, Instant},
 };
@@ -11,18 +11,21 @@ use pontoon_cli_support::terminal::{
     failure::Failure,
     progress::{Progress, Unit},
 };
-use pontoon_migrate::copy::{Pending, Staging, Words, on_key, quoted};
+use pontoon_kv::{Database, EXPIRY_STREAM};
+use pontoon_migrate::copy::{Pending, Staging, Words, on_key};
 
 use super::{
     cluster::{Cluster, Live, Route},
     follower::Follower,
     ledger::{Cursor, Ledger},
     record::{Image, Outcome, Record},
-    swap::{Swap, Verdict, Version},
+    swap::{Stamp, Swap, Verdict, Version},
     tracker::Tracker,
 };
 use crate::args::UndoArgs;
 
+/// A key that is still open after this many rounds counts as a conflict.
+pub(super) const ROUNDS_MAX: usize = 6;
 /// A group is restored by several requests if it has more data than this.
 const SWAP_BYTES_MAX: usize = 512 << 10;
 /// A swap can fail just because an earlier one has deleted a key, so it's tried again at once.
@@ -31,34 +34,70 @@ const ATTEMPTS: usize = 3;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Round<'a, 't> {
-    pub(super) args: &'a UndoArgs,
-    pub(super) cluster: &'a mut Cluster,
-    pub(super) tracker: &'a mut Tracker<'t>,
-    pub(super) progress: Progress,
+    args: &'a UndoArgs,
+    cluster: &'a mut Cluster,
+    task: Task<'a, 't>,
+    /// Whether keys are changed regardless of other writes.
+    is_forced: bool,
+    progress: Progress,
+}
+
+pub(super) enum Task<'a, 't> {
+    /// Restores the tracker's ledger, and keeps that up to date meanwhile.
+    Restore(&'a mut Tracker<'t>),
+    /// Restores a ledger of the values that wrong swaps have replaced. No flag applies to them.
+    TakeBack(&'a mut Ledger),
+}
+
+/// The worst that a swap does to a key. The swaps of a group are sent in this order, and stop at a
+/// failure, so that a moved value is back in its old place before it leaves the new one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Impact {
+    Creates,
+    Overwrites,
+    Deletes,
 }
 
 /// The swaps of one attempt, each with the positions of its records and their outcomes.
-type Swaps = BTreeMap<Route, Vec<(Words, Vec<(usize, Outcome)>)>>;
+type Swaps = BTreeMap<(Impact, Route), Vec<(Words, Vec<(usize, Outcome)>)>>;
+
+impl Task<'_, '_> {
+    fn ledger(&mut self) -> &mut Ledger {
+        match self {
+            Task::Restore(tracker) => &mut tracker.ledger,
+            Task::TakeBack(ledger) => ledger,
+        }
+    }
+}
 
 impl<'a, 't> Round<'a, 't> {
-    pub(super) fn new(
-        args: &'a UndoArgs,
-        cluster: &'a mut Cluster,
-        tracker: &'a mut Tracker<'t>,
-    ) -> Round<'a, 't> {
-        let phase = if args.apply { "undoing" } else { "checking" };
-        let progress = Progress::new(phase, Some(tracker.ledger.len), Unit::Items);
-        Round { args, cluster, tracker, progress }
+    pub(super) fn new(args: &'a UndoArgs, cluster: &'a mut Cluster, mut task: Task<'a, 't>) -> Round<'a, 't> {
+        let (phase, is_forced) = match task {
+            Task::Restore(_) => (if args.apply { "undoing" } else { "checking" }, args.force),
+            Task::TakeBack(_) => ("taking back", false),
+        };
+        let progress = Progress::new(phase, Some(task.ledger().len), Unit::Items);
+        Round { args, cluster, task, is_forced, progress }
     }
 
     /// Returns whether any key is still open.
     pub(super) fn run(mut self) -> Result<bool, Failure> {
-        let mut cursor = Cursor::all();
+        // These streams come first, because they record the overdue timers that the round restores.
+        for database in Database::all() {
+            if let Some(stream) = self.task.ledger().get(database, EXPIRY_STREAM.as_bytes())? {
+                self.pass(Cursor::group(stream.group))?;
+            }
+        }
+        self.progress.set(0);
+        self.pass(Cursor::all())
+    }
+
+    fn pass(&mut self, mut cursor: Cursor) -> Result<bool, Failure> {
         let mut polled = Instant::now();
         let mut has_open = false;
         // The latest group that spans pages, and the outcome that holds back all of its keys.
         let mut large: Option<(u64, Option<Outcome>)> = None;
-        while let Some(page) = self.tracker.ledger.page(&mut cursor)? {
+        while let Some(page) = self.task.ledger().page(&mut cursor)? {
             self.progress.advance(page.records.len() as u64);
             let first = page.records[0].group;
             if page.is_continued && large.as_ref().is_none_or(|(group, _)| *group != first) {
@@ -77,7 +116,7 @@ impl<'a, 't> Round<'a, 't> {
             self.decide(&mut records)?;
             for record in records.iter().chain(&held) {
                 has_open |= record.is_open();
-                self.tracker.ledger.update(record)?;
+                self.task.ledger().update(record)?;
                 if let Some((group, outcome @ None)) = &mut large
                     && *group == record.group
                     && matches!(record.outcome, Outcome::Open | Outcome::Conflict(_) | Outcome::Failed(_))
@@ -85,8 +124,10 @@ impl<'a, 't> Round<'a, 't> {
                     *outcome = self.obstacle(record).or_else(|| Some(record.outcome.clone()));
                 }
             }
-            if polled.elapsed() >= POLL_INTERVAL {
-                self.cluster.follow(self.args, self.tracker)?;
+            if let Task::Restore(tracker) = &mut self.task
+                && polled.elapsed() >= POLL_INTERVAL
+            {
+                self.cluster.follow(self.args, tracker)?;
                 self.cluster.check(self.args)?;
                 polled = Instant::now();
             }
@@ -98,13 +139,15 @@ impl<'a, 't> Round<'a, 't> {
     fn check_large(&mut self, group: u64) -> Result<Option<Outcome>, Failure> {
         let mut cursor = Cursor::group(group);
         let mut is_settled = true;
-        while let Some(page) = self.tracker.ledger.page(&mut cursor)? {
-            let open: Vec<&Record> = page.records.iter().filter(|record| record.is_open()).collect();
-            if let Some(outcome) = open.iter().find_map(|record| self.obstacle(record)) {
+        while let Some(page) = self.task.ledger().page(&mut cursor)? {
+            // An earlier round may have held back only the later pages.
+            let mut pending = page.records.iter().filter(|record| record.undone_at.is_none());
+            if let Some(outcome) = pending.find_map(|record| self.obstacle(record)) {
                 return Ok(Some(outcome));
             }
+            let open: Vec<&Record> = page.records.iter().filter(|record| record.is_open()).collect();
             if is_settled {
-                let found = self.cluster.compare(&open, !self.args.force)?;
+                let found = self.cluster.compare(&open, !self.is_forced)?;
                 is_settled = found.iter().all(|live| self.accepts(live));
             }
         }
@@ -136,25 +179,34 @@ impl<'a, 't> Round<'a, 't> {
 
     /// The outcome that a key forces on the other keys of its group.
     fn obstacle(&self, record: &Record) -> Option<Outcome> {
-        let partner = || format!("changed together with {} in db {}", quoted(&record.key), record.database);
-        match (record.reason(self.args), &record.image) {
-            (Some(_), _) => Some(Outcome::Conflict(partner())),
-            (_, Image::Unreadable(_)) => Some(Outcome::Failed(partner())),
+        match (self.reason(record), &record.image, &record.outcome) {
+            (Some(_), ..) => Some(Outcome::Conflict(record.as_partner())),
+            (_, Image::Unreadable(_), _) | (.., Outcome::Failed(_)) => {
+                Some(Outcome::Failed(record.as_partner()))
+            }
             _ => None,
+        }
+    }
+
+    /// A key's own reason to be left alone.
+    fn reason(&self, record: &Record) -> Option<String> {
+        match self.task {
+            Task::Restore(_) => record.reason(self.args).map(|reason| reason.to_string()),
+            Task::TakeBack(_) => record.conflict.clone(),
         }
     }
 
     /// Leaves a key alone, for its own reason or else for that of its group.
     fn hold(&self, record: &mut Record, outcome: &Outcome) {
-        record.outcome = match (record.reason(self.args), &record.image) {
-            (Some(reason), _) => Outcome::Conflict(reason.to_string()),
+        record.outcome = match (self.reason(record), &record.image) {
+            (Some(reason), _) => Outcome::Conflict(reason),
             (_, Image::Unreadable(reason)) => Outcome::Failed(reason.clone()),
             _ => outcome.clone(),
         };
     }
 
     fn accepts(&self, live: &Live) -> bool {
-        self.args.force || live.is_same
+        self.is_forced || live.is_same
     }
 
     fn follower(&mut self, record: &Record) -> &Follower {
@@ -201,7 +253,7 @@ impl<'a, 't> Round<'a, 't> {
         }
         let mut staging = Staging::new(&mut self.cluster.target, &record.key, name.clone(), &self.progress);
         let mut number = 0;
-        while let Some(words) = self.tracker.ledger.command(id, number)? {
+        while let Some(words) = self.task.ledger().command(id, number)? {
             staging.push(words)?;
             number += 1;
         }
@@ -221,7 +273,7 @@ impl<'a, 't> Round<'a, 't> {
     fn prepare(&mut self, records: &mut [Record]) -> Result<Swaps, Failure> {
         let open: Vec<usize> = (0..records.len()).filter(|at| records[*at].is_open()).collect();
         let found =
-            self.cluster.compare(&Vec::from_iter(open.iter().map(|at| &records[*at])), !self.args.force)?;
+            self.cluster.compare(&Vec::from_iter(open.iter().map(|at| &records[*at])), !self.is_forced)?;
         let found: Vec<(u64, usize, Live)> =
             open.into_iter().zip(found).map(|(at, live)| (records[at].group, at, live)).collect();
         let mut swaps = Swaps::new();
@@ -233,7 +285,7 @@ impl<'a, 't> Round<'a, 't> {
                 let record = &mut records[*at];
                 record.is_staged = live.staged.is_some();
                 record.is_gone = live.version.is_missing();
-                if self.args.force && !live.is_same {
+                if self.is_forced && !live.is_same {
                     record.conflict.get_or_insert_with(|| "changed after the end of the archive".into());
                 }
                 let needs_staging = self.args.apply && record.staging_name().is_some() && !record.is_staged;
@@ -242,24 +294,46 @@ impl<'a, 't> Round<'a, 't> {
                 parts.entry((route, self.cluster.slot(route, &record.key))).or_default().push((*at, live));
             }
             for ((route, _), members) in parts.into_iter().filter(|_| is_ready) {
-                let mut swap = Swap::default();
-                let mut outcomes = Vec::new();
-                let last = members.len() - 1;
-                for (number, (at, live)) in members.into_iter().enumerate() {
-                    outcomes.push((at, self.add(&mut swap, &records[at], live)?));
-                    if number < last && swap.bytes < SWAP_BYTES_MAX {
-                        continue;
-                    }
-                    match mem::take(&mut swap).into_request() {
-                        Some(request) => {
-                            swaps.entry(route).or_default().push((request, mem::take(&mut outcomes)))
-                        }
-                        None => outcomes.drain(..).for_each(|(at, outcome)| records[at].outcome = outcome),
-                    }
-                }
+                self.divide(route, members, records, &mut swaps)?;
             }
         }
         Ok(swaps)
+    }
+
+    /// Builds as many swaps as the keys of one group and one slot need.
+    fn divide(
+        &mut self,
+        route: Route,
+        mut members: Vec<(usize, &Live)>,
+        records: &mut [Record],
+        swaps: &mut Swaps,
+    ) -> Result<(), Failure> {
+        let impact = |record: &Record| match record.image {
+            Image::Missing => Impact::Deletes,
+            _ if record.is_gone => Impact::Creates,
+            _ => Impact::Overwrites,
+        };
+        members.sort_by_key(|(at, _)| impact(&records[*at]));
+        let follower = &self.cluster.followers[route.0];
+        let seen = if self.is_forced { Stamp::EVERYTHING } else { follower.moment().index };
+        let stamp = Stamp { seen, offset_ms: follower.scope.clock().offset_ms };
+        let mut swap = Swap::default();
+        let mut outcomes = Vec::new();
+        let last = members.len() - 1;
+        for (number, (at, live)) in members.into_iter().enumerate() {
+            outcomes.push((at, self.add(&mut swap, &records[at], live)?));
+            if number < last && swap.bytes < SWAP_BYTES_MAX {
+                continue;
+            }
+            match mem::take(&mut swap).into_request(stamp) {
+                Some(request) => {
+                    let queue = swaps.entry((impact(&records[at]), route)).or_default();
+                    queue.push((request, mem::take(&mut outcomes)));
+                }
+                None => outcomes.drain(..).for_each(|(at, outcome)| records[at].outcome = outcome),
+            }
+        }
+        Ok(())
     }
 
     /// Adds a key to a swap, and returns its outcome if the swap succeeds. A dry run adds no commands.
@@ -278,10 +352,10 @@ impl<'a, 't> Round<'a, 't> {
             true => Version { revision: 0, digest: None },
             false => live.version.clone(),
         };
-        swap.add_key(key, (!self.args.force).then_some(condition));
+        swap.add_key(key, (!self.is_forced).then_some(condition));
         let commands = match image {
             Image::Dump(id) if outcome == Outcome::Restored => {
-                let payload = payload(&self.tracker.ledger, *id)?;
+                let payload = payload(self.task.ledger(), *id)?;
                 let restore = |expiry_ms: u64| {
                     on_key(
                         "RESTORE",
@@ -308,7 +382,12 @@ impl<'a, 't> Round<'a, 't> {
     /// Executes swaps, and returns whether a condition has failed.
     fn send(&mut self, swaps: Swaps, records: &mut [Record]) -> Result<bool, Failure> {
         let mut has_failed = false;
-        for ((shard, database), swaps) in swaps {
+        let mut stopped = BTreeSet::new();
+        for ((_, (shard, database)), mut swaps) in swaps {
+            swaps.retain(|(_, outcomes)| !stopped.contains(&records[outcomes[0].0].group));
+            if swaps.is_empty() {
+                continue;
+            }
             self.cluster.target.database = database.number().into();
             let (requests, outcomes): (Vec<_>, Vec<_>) = swaps.into_iter().unzip();
             let mut replies = Vec::new();
@@ -321,6 +400,9 @@ impl<'a, 't> Round<'a, 't> {
             replies.extend(self.cluster.target.execute_on(shard, &pending.requests)?.1);
             for (reply, outcomes) in replies.into_iter().zip(outcomes) {
                 let verdict = Verdict::of(reply);
+                if !matches!(verdict, Verdict::Done) {
+                    stopped.insert(records[outcomes[0].0].group);
+                }
                 for (at, outcome) in outcomes {
                     let record = &mut records[at];
                     match &verdict {
@@ -332,6 +414,15 @@ impl<'a, 't> Round<'a, 't> {
                         Verdict::Refused(error) => record.outcome = Outcome::Failed(error.clone()),
                     }
                 }
+            }
+        }
+        for group in records.chunk_by_mut(|a, b| a.group == b.group) {
+            let is_refused = |record: &&Record| matches!(record.outcome, Outcome::Failed(_));
+            if let Some(outcome) = group.iter().find(is_refused).and_then(|record| self.obstacle(record)) {
+                group
+                    .iter_mut()
+                    .filter(|record| record.is_open())
+                    .for_each(|record| self.hold(record, &outcome));
             }
         }
         Ok(has_failed)

@@ -1,8 +1,9 @@
 //! Builds the request that restores some keys atomically, provided that they haven't changed.
 
 use bytes::Bytes;
-use pontoon_kv::{Reply, trace};
+use pontoon_kv::{Command, Index, Reply, trace};
 use pontoon_migrate::copy::{Words, batch, on_key};
+use pontoon_resp::parse_integer;
 
 use crate::history::writer::label;
 
@@ -22,6 +23,20 @@ const CHECK_AND_RUN: &str = "for i, key in ipairs(KEYS) do \
     while at <= #ARGV do local last = at + tonumber(ARGV[at]) \
     redis.call(unpack(ARGV, at + 1, last)) at = last + 1 end \
     return 1";
+
+/// Makes an offset positive, so that it can't be mistaken for a label.
+const OFFSET_BIAS: i64 = 1 << 62;
+
+/// What an undo knew when it built a swap, so that any run can check the swap against the log.
+///
+/// The stamp follows the labels, as two more reads without an effect.
+#[derive(Clone, Copy)]
+pub(super) struct Stamp {
+    /// The last entry whose writes the undo has taken into account.
+    pub(super) seen: Index,
+    /// The offset of the clock by which it has computed Unix times.
+    pub(super) offset_ms: i64,
+}
 
 /// The state that a key must still have.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +69,26 @@ pub(super) fn read_digest(key: &Bytes) -> Words {
     vec!["EVAL_RO".into(), format!("{DIGEST}return digest(KEYS[1])").into(), "1".into(), key.clone()]
 }
 
+impl Stamp {
+    /// The `seen` of a forced swap, which may override any write.
+    pub(super) const EVERYTHING: Index = Index(i64::MAX.cast_unsigned());
+
+    /// Reads the stamp of a request that has labels.
+    pub(super) fn of(request: &Command) -> Option<Stamp> {
+        let number = |part: &Command| match part.args() {
+            [_, number] if part.name() == "unchanged" => parse_integer(number).filter(|number| *number >= 0),
+            _ => None,
+        };
+        let [seen, offset] = request.parts().last_chunk()?;
+        Some(Stamp { seen: Index(number(seen)?.cast_unsigned()), offset_ms: number(offset)? - OFFSET_BIAS })
+    }
+
+    fn commands(self, key: &Bytes) -> [Words; 2] {
+        let numbers = [self.seen.0.cast_signed(), self.offset_ms + OFFSET_BIAS];
+        numbers.map(|number| on_key("UNCHANGED", key, &[number.to_string().as_bytes()]))
+    }
+}
+
 impl Version {
     pub(super) fn is_missing(&self) -> bool {
         self.revision == 0 || trace::is_missing(self.revision)
@@ -74,7 +109,7 @@ impl Swap {
     }
 
     /// Returns `None` if there is nothing to change.
-    pub(super) fn into_request(self) -> Option<Words> {
+    pub(super) fn into_request(self, stamp: Stamp) -> Option<Words> {
         let Swap { keys, mut commands, labels, .. } = self;
         if commands.is_empty() {
             return None;
@@ -92,7 +127,7 @@ impl Swap {
         let conditions = keys.iter().filter_map(|(key, version)| {
             Some(on_key("UNCHANGED", key, &[version.as_ref()?.revision.to_string().as_bytes()]))
         });
-        Some(batch(conditions.chain(commands).chain(labels).collect()))
+        Some(batch(conditions.chain(commands).chain(labels).chain(stamp.commands(&keys[0].0)).collect()))
     }
 }
 

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use pontoon_archive_rules::{Moment, Period, time};
 use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
 use pontoon_kv::{
-    Command, Database, EXPIRY_STREAM, Entry, Machine, Proposal, Proposals, Reply,
+    Command, Database, EXPIRY_STREAM, Entry, Index, Machine, Proposal, Proposals, Reply,
     trace::{Effect, KeyChange, Past},
 };
 use pontoon_migrate::copy::{STAGING_PREFIX, quoted};
@@ -18,7 +18,8 @@ use pontoon_storage::StateStore;
 use super::{
     image::{self, Clocks},
     ledger::{Ledger, Watchlist},
-    record::{Outcome, Record},
+    record::{Image, Record},
+    swap::Stamp,
 };
 use crate::{
     archive::Archive,
@@ -44,6 +45,8 @@ pub(super) struct Tracker<'a> {
     pub(super) writers: BTreeMap<Writer, u64>,
     /// Number of writes that `--user` can't judge, because the log doesn't name their user.
     pub(super) anonymous: u64,
+    /// Whether any record has had a [fault](Record::fault).
+    pub(super) has_faults: bool,
 }
 
 /// A log entry that has been applied.
@@ -90,6 +93,7 @@ impl Tracker<'_> {
             selected: 0,
             writers: BTreeMap::new(),
             anonymous: 0,
+            has_faults: false,
         }
     }
 
@@ -107,7 +111,7 @@ impl Tracker<'_> {
             Proposal::Server { command, write_id, .. } if !command.is_eviction() => Some(Request {
                 applied,
                 moment,
-                place: moment.index.0 * Proposals::PROPOSALS_MAX as u64 + position as u64,
+                place: place(moment.index, position),
                 command,
                 writer: names.writer(&Sender::of(command, *write_id)),
                 labels: labels(command).collect(),
@@ -123,22 +127,35 @@ impl Tracker<'_> {
                 self.on_request(machine, &request, &step.changes)?;
             }
             for KeyChange { database, key, effect } in &step.changes {
-                // Expiry is nobody's work, but a revived timer would fire a second time.
-                if *effect == Effect::Expiry
-                    && machine.limits().records_expired(*database)
-                    && let Some(mut record) = self.ledger.get(*database, key)?
-                    && record.undone_at.is_none()
-                {
-                    record
-                        .consumed
-                        .get_or_insert_with(|| format!("its timer fired at {}", time(moment.unix_ms)));
-                    self.ledger.update(&record)?;
+                if *effect == Effect::Expiry && machine.limits().records_expired(*database) {
+                    let position = step.position.unwrap_or(Proposals::PROPOSALS_MAX - 1);
+                    self.on_timer(*database, key, moment, place(moment.index, position))?;
                 }
             }
             self.flushes.entry(applied.archive.shard.id).or_default().advance(self.filter, &step.changes);
             past.lock().advance(step).map_err(not_applied)?;
         }
         Ok(())
+    }
+
+    /// Expiry is nobody's work, but a revived timer would fire a second time, and a restored stream
+    /// would lack its record.
+    fn on_timer(
+        &mut self,
+        database: Database,
+        key: &[u8],
+        moment: Moment,
+        place: u64,
+    ) -> Result<(), Failure> {
+        let time = || time(moment.unix_ms);
+        if let Some(mut record) = self.ledger.get(database, key)? {
+            record.written_at = place;
+            if record.undone_at.is_none() {
+                record.consumed.get_or_insert_with(|| format!("its timer fired at {}", time()));
+            }
+            self.ledger.update(&record)?;
+        }
+        self.block(database, EXPIRY_STREAM.as_bytes(), place, || format!("recorded a timer at {}", time()))
     }
 
     fn on_request(
@@ -160,7 +177,7 @@ impl Tracker<'_> {
         let matches = self.matches(request);
         let mut has_flushed = false;
         for KeyChange { database, .. } in with(Effect::Flush) {
-            self.block_database(machine, *database, matches, &|| request.blame("flushed"))?;
+            self.block_database(machine, *database, request.place, matches, &|| request.blame("flushed"))?;
             has_flushed |= matches && self.select_flushed(request, *database)?;
         }
         let is_selected =
@@ -171,15 +188,17 @@ impl Tracker<'_> {
             self.select_all(request, &keys, only_deletes)?;
         } else {
             for (database, key, _) in keys {
-                self.block(database, key, || request.blame("changed"))?;
+                self.block(database, key, request.place, || request.blame("changed"))?;
             }
             for KeyChange { database, .. } in with(Effect::Sweep) {
-                self.block_database(machine, *database, matches, &|| request.blame("its database changed"))?;
+                self.block_database(machine, *database, request.place, matches, &|| {
+                    request.blame("its database changed")
+                })?;
             }
             // Someone who revokes a key that is already missing doesn't want it back.
             for KeyChange { database, key, .. } in with(Effect::Unchanged) {
                 if request.labels.is_empty() && !(matches && self.filter.has_key(*database, key)) {
-                    self.block(*database, key, || request.blame("written without effect"))?;
+                    self.block(*database, key, request.place, || request.blame("written without effect"))?;
                 }
             }
         }
@@ -220,15 +239,58 @@ impl Tracker<'_> {
     fn on_undo(&mut self, request: &Request, database: Database, key: &Bytes) -> Result<bool, Failure> {
         let Some(&origin) = request.labels.get(key) else { return Ok(false) };
         let Some(mut record) = self.ledger.get(database, key)? else { return Ok(false) };
-        if origin == record.origin {
+        // Swaps from before version 0.4.0 have no stamp, so they can't be checked.
+        let stamp = Stamp::of(request.command);
+        let has_overridden =
+            stamp.is_some_and(|stamp| record.written_at >= place(Index(stamp.seen.0 + 1), 0));
+        let fault = if origin == record.origin {
+            let has_wrong_times = record.image != Image::Missing
+                && stamp.is_some_and(|stamp| stamp.offset_ms != request.moment.offset_ms);
+            if has_wrong_times && self.args.force {
+                return Ok(true);
+            }
+            let fault = match &record.conflict {
+                Some(conflict) if has_overridden => {
+                    Some(format!("an undo has restored it just after it was {conflict}"))
+                }
+                None if has_overridden => {
+                    Some("two undos have restored it, and it changed in between".into())
+                }
+                _ if has_wrong_times => {
+                    Some("an undo has restored it during a correction of the clock".into())
+                }
+                _ => record.undone_at.and(record.fault.take()),
+            };
+            // Only the log can tell later whether a partner's restore was wrong.
+            if fault.is_some() || self.ledger.size(record.group)? > 1 {
+                record.replaced = Some(self.save(request, database, key)?);
+            }
             record.undone_at = Some(request.place);
+            fault
         } else if Some(origin) == record.undone_at {
             record.undone_at = None;
-            self.watch(database, key)?;
+            let fault =
+                has_overridden.then(|| "taking back its restore has overridden another write".to_string());
+            record.conflict = record.conflict.or_else(|| fault.clone());
+            fault
         } else {
             return Ok(false);
-        }
+        };
+        record.fault = fault.filter(|_| !self.args.force);
+        self.has_faults |= record.fault.is_some();
+        self.watch(database, key)?;
         self.ledger.update(&record).map(|()| true)
+    }
+
+    /// Saves a key's image from just before a request.
+    fn save(
+        &mut self,
+        request: &Request,
+        database: Database,
+        key: &Bytes,
+    ) -> Result<(Image, Option<u64>), Failure> {
+        let Applied { clocks, progress, .. } = request.applied;
+        image::save(&mut self.ledger, request.past, clocks, database, key, progress)
     }
 
     /// Adds the keys of a selected write to the ledger. They form a group, unless it `only_deletes`.
@@ -299,25 +361,11 @@ impl Tracker<'_> {
             Some(record) if record.undone_at.is_none() => record,
             // After an undo, other writes may have built on the restored value.
             undone => {
-                let Applied { clocks, progress, .. } = request.applied;
-                let (image, expiry_ms) =
-                    image::save(&mut self.ledger, request.past, clocks, database, key, progress)?;
-                let record = Record {
-                    database,
-                    key: key.clone(),
-                    group: self.ledger.new_id(),
-                    origin: request.place,
-                    image,
-                    expiry_ms,
-                    conflict: None,
-                    consumed: None,
-                    incremented: None,
-                    is_source: false,
-                    is_gone: false,
-                    undone_at: None,
-                    is_staged: false,
-                    outcome: Outcome::Open,
-                };
+                let image = self.save(request, database, key)?;
+                let new = Record::new(database, key.clone(), self.ledger.new_id(), request.place, image);
+                // A wrong restore is then a part of the new image.
+                let fault = undone.as_ref().and_then(|old| old.fault.clone());
+                let record = Record { conflict: fault.clone(), fault, ..new };
                 self.ledger.insert(&record, undone.as_ref())?;
                 self.watch(database, key)?;
                 record
@@ -347,10 +395,11 @@ impl Tracker<'_> {
         &mut self,
         database: Database,
         key: &[u8],
+        place: u64,
         reason: impl FnOnce() -> String,
     ) -> Result<(), Failure> {
         let Some(record) = self.ledger.get(database, key)? else { return Ok(()) };
-        block(&mut self.ledger, self.args, record, reason)
+        block(&mut self.ledger, self.args, record, place, reason)
     }
 
     /// Makes all of the shard's keys in a database conflicts. If the request `matches` the filters,
@@ -359,6 +408,7 @@ impl Tracker<'_> {
         &mut self,
         machine: &Machine<StateStore>,
         database: Database,
+        place: u64,
         matches: bool,
         reason: &dyn Fn() -> String,
     ) -> Result<(), Failure> {
@@ -370,7 +420,8 @@ impl Tracker<'_> {
         };
         let reason = LazyCell::new(reason);
         for is_matching in [false, true].into_iter().filter(|is_matching| !(matches && *is_matching)) {
-            let visit = |ledger: &mut Ledger, record| block(ledger, self.args, record, || reason.clone());
+            let visit =
+                |ledger: &mut Ledger, record| block(ledger, self.args, record, place, || reason.clone());
             self.ledger.sweep(Watchlist { database, is_matching }, slots, visit)?;
         }
         Ok(())
@@ -391,17 +442,24 @@ fn usages<'a>(changes: &'a [KeyChange], args: &UndoArgs) -> BTreeMap<(Database, 
     usages
 }
 
-/// Makes a record a conflict, unless it's one already or has been undone.
+/// Returns an entry's index and a request's position in it as one number.
+fn place(index: Index, position: usize) -> u64 {
+    index.0.saturating_mul(Proposals::PROPOSALS_MAX as u64).saturating_add(position as u64)
+}
+
+/// Notes someone else's write at `place`. It's a conflict, unless the key has been undone.
 fn block(
     ledger: &mut Ledger,
     args: &UndoArgs,
     mut record: Record,
+    place: u64,
     reason: impl FnOnce() -> String,
 ) -> Result<(), Failure> {
-    if record.conflict.is_some() || record.undone_at.is_some() {
-        return Ok(());
+    record.written_at = place;
+    if record.undone_at.is_some() {
+        return ledger.update(&record);
     }
-    record.conflict = Some(reason());
+    record.conflict.get_or_insert_with(reason);
     store(ledger, args, &mut record)
 }
 

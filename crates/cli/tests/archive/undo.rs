@@ -1,5 +1,6 @@
 //! `pontoon undo`, and the writers that `pontoon history` shows.
 
+mod check;
 mod random;
 mod values;
 

@@ -32,11 +32,11 @@ fn write_large_values(client: &mut Connection) {
         call(client, &["JSON.ARRAPPEND", "array", "$", &string, "null", &number.to_string()]);
         call(client, &["JSON.SET", "object", &format!("$[\"{number} \\\"\\\\\n\"]"), &string]);
         call(client, &["HSET", "hash", &long(number), "value"]);
+        call(client, &["XADD", "stream", "*", "field", &long(number)]);
         call(client, &["SADD", "set", &long(number)]);
         call(client, &["ZADD", "sorted", "1.5", &long(number)]);
     }
     call(client, &["HPEXPIREAT", "hash", "9999999999999", "FIELDS", "1", &long(3)]);
-    call(client, &["XADD", "stream", "*", "a", &long(1), "b", &long(2), "c", &long(3)]);
     ask_all(client, "XGROUP CREATE stream g 0");
     let members = (0..9000).map(|number| match number % 1000 {
         0 => format!("\"n{number}\":null"),
@@ -62,14 +62,27 @@ fn values_beyond_the_size_of_a_reply_are_restored_copied_and_compared() {
     let scene = Scene::start(original, &[]);
     let order = client.ask("JSON.GET object $.nested");
     let since = scene.now();
-    // The stream stays, so that its swap has to compare its groups.
-    ask_all(&mut client, "DEL list hash set sorted array object names, XADD stream * a b");
-    scene.undo(&since, &["--command", "del,xadd", "--apply"]).expect(0, &["restored: 8,"]);
+    ask_all(&mut client, "DEL list hash set sorted stream array object names");
+    scene.undo(&since, &["--command", "del", "--apply"]).expect(0, &["restored: 8,"]);
     assert!(client.ask("JSON.GET object $.nested") == order, "the members have changed");
     ask_all(&mut client, "DEL mark");
     copy.run(&["compare", &url]).expect(0, &["equal: 8 keys"]);
     ask_all(&mut client, "JSON.SET array $[-1] 0, JSON.DEL object $.nothing");
     copy.run(&["compare", &url]).expect(1, &["differences: 2", "the documents differ"]);
+}
+
+#[test]
+fn a_stream_with_an_entry_of_the_maximum_size_is_restored() {
+    let scene = Scene::start(Cluster::start(1, &[]), &[]);
+    let mut client = scene.cluster.connect(1);
+    call(&mut client, &["XADD", "stream", "1-1", "field", &"\0".repeat(16 * MIB - 100)]);
+    let entries = client.ask("XRANGE stream - +");
+    let since = scene.now();
+    // The stream stays, so its swap needs a digest.
+    ask_all(&mut client, "XGROUP CREATE stream junk 0");
+    scene.undo(&since, &["--command", "xgroup", "--apply"]).expect(0, &["restored: 1,"]);
+    assert!(client.ask("XRANGE stream - +") == entries, "the entry has changed");
+    assert_eq!(client.ask("XINFO GROUPS stream"), Reply::Array(Vec::new()));
 }
 
 #[test]
