@@ -123,7 +123,7 @@ include failed requests, retries, and keys that were picked for eviction but the
 The log records scripts, but not the commands they call. To find a script's effects, use --key, which \
 replays the log in TMPDIR and needs enough space there for the data set. Add --since to speed it up.
 
-Most writes that were sent directly to a server, without a proxy or ONCE, have no recorded user.
+The period that was searched is printed on stderr. It never extends beyond the archive.
 
 Examples:
   pontoon history s3://backups/orders

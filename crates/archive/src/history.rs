@@ -1,8 +1,11 @@
 //! `pontoon history`: lists an archive's restorable time ranges, or searches its log for writes.
 
 mod effects;
+mod period;
 mod write;
 pub(crate) mod writer;
+
+use std::io::{self, Write as _};
 
 use pontoon_archive_rules::{
     Catalog, Kind, Moment, Object, Plan, Refusal, Target, Timeline, Timelines, Window, time,
@@ -32,7 +35,15 @@ struct Search<'a> {
     /// The timeline to show in results, or `None` if the shard has only one.
     timeline: Option<Timeline>,
     names: Names,
+    totals: &'a mut Totals,
+}
+
+/// What the searches in all shards and timelines have found.
+#[derive(Default)]
+struct Totals {
     is_found: bool,
+    /// Number of writes that `--user` has left out, although they may be those users'.
+    anonymous: u64,
 }
 
 /// Prints the writes that match the filters in `args`, or the restorable ranges if there are no
@@ -49,8 +60,8 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     if let Some(entry) = filter.entry.filter(|entry| entry.shard.is_some()) {
         find(&archives, &entry, "entry")?;
     }
-    let mut is_found = false;
-    let mut end_ms = u64::MAX;
+    let mut totals = Totals::default();
+    let mut periods = Vec::new();
     for archive in archives.iter().filter(|archive| wanted.is_none_or(|shard| shard == archive.shard.id)) {
         let listing = archive.list(filter.start(), |_| true)?;
         listing.corruption(archive).for_each(warn);
@@ -58,22 +69,28 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
         if is_search {
             for (timeline, catalog) in timelines.iter() {
                 let timeline = timelines.are_several().then_some(timeline);
-                is_found |=
-                    Search { args, archive, catalog, timeline, names: Names::default(), is_found: false }
-                        .run()?;
+                Search { args, archive, catalog, timeline, names: Names::default(), totals: &mut totals }
+                    .run()?;
             }
+            let lines = period::describe(archive, &timelines, listing.oldest.map(|base| base.last), filter);
+            periods.extend(lines.into_iter().map(|line| archive.about(line)));
         } else {
             list_moments(archive, &timelines)?;
         }
         timelines.gaps().iter().for_each(|gap| warn(archive.about(gap.describe(archive.label))));
-        end_ms = end_ms.min(timelines.newest().map_or(0, |(_, catalog)| catalog.end_ms()));
     }
-    if is_search && !is_found {
+    if is_search && !totals.is_found {
+        warn("no matching requests. For commands called by scripts, see `pontoon history --help`");
+    }
+    if totals.anonymous > 0 {
         warn(format_args!(
-            "no matching requests up to the end of the archive at {}. For commands called by scripts, \
-             see `pontoon history --help`",
-            time(end_ms)
+            "--user has left out {} writes whose user is unknown: search without it to see them",
+            totals.anonymous
         ));
+    }
+    for period in periods {
+        // Only the writes go to stdout, for programs. An error doesn't matter: stderr may be closed.
+        let _ = writeln!(io::stderr(), "{period}");
     }
     Ok(())
 }
@@ -98,8 +115,7 @@ fn list_moments(archive: &Archive, timelines: &Timelines) -> Result<(), Failure>
 }
 
 impl Search<'_> {
-    /// Returns whether any write matches.
-    fn run(mut self) -> Result<bool, Failure> {
+    fn run(mut self) -> Result<(), Failure> {
         let mut segments = self.catalog.objects(Kind::Log).to_vec();
         segments.retain(|segment| self.args.filter.overlaps(segment.first, segment.last));
         match &self.args.filter.key {
@@ -110,7 +126,7 @@ impl Search<'_> {
                 }
             }
         }
-        Ok(self.is_found)
+        Ok(())
     }
 
     fn read_requests(&mut self, segments: &[Object]) -> Result<(), Failure> {
@@ -233,12 +249,14 @@ impl Search<'_> {
             if self.args.filter.has_writer(&writer) {
                 lines += &write.format(&place, &writer, self.args);
                 lines.push('\n');
+            } else if write.is_from_client() && self.args.filter.may_miss_writer(&writer) {
+                self.totals.anonymous += 1;
             }
         }
         if lines.is_empty() {
             return Ok(());
         }
-        self.is_found = true;
+        self.totals.is_found = true;
         progress.suspend(|| write_result(&[lines.as_bytes()]))
     }
 }

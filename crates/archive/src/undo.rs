@@ -66,6 +66,7 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     }
     report::selection(&tracker, since_ms, ends().max().unwrap_or_default().min(until_ms));
     if tracker.selected == 0 {
+        check_users(&tracker)?;
         return Err(Failure::new(format_args!(
             "nothing was changed, because no archived write since {} matches the filters and has changed a \
              key: look for the writes with `pontoon history`",
@@ -89,6 +90,7 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
              this run: start the archiver, and check them with `pontoon history --key`",
         ));
     }
+    check_users(&tracker)?;
     match (totals.failed, totals.conflicts) {
         (0, 0) => Ok(()),
         (0, _) => Err(Failure::with_code(
@@ -96,6 +98,18 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
             "conflicting keys are left alone: repair them by hand, or discard their later writes with --force",
         )),
         _ => Err(Failure::new("some keys could not be undone: fix the errors above, and run this again")),
+    }
+}
+
+/// Fails if `--user` may have missed a write.
+fn check_users(tracker: &Tracker) -> Result<(), Failure> {
+    match tracker.anonymous {
+        0 => Ok(()),
+        count => Err(Failure::new(format_args!(
+            "--user can't select {count} writes whose user is unknown, such as direct writes from before \
+             feature level 5, so they are left in place: find them with `pontoon history`, and select or \
+             exclude them with other filters"
+        ))),
     }
 }
 

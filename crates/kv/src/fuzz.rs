@@ -34,9 +34,9 @@ use crate::{
 /// Decodes the payload of a log entry. Valid bytes must decode to proposals that encode to the same
 /// bytes.
 pub fn proposals(data: &[u8]) {
-    if let Ok((proposer, proposals)) = Proposals::decode_with_proposer(Bytes::copy_from_slice(data)) {
+    if let Ok((proposer, proposals)) = Proposals::decode_with_users(Bytes::copy_from_slice(data)) {
         assert_eq!(
-            Proposals::encode_with_proposer(proposer, &proposals),
+            Proposals::encode_with_users(proposer, &proposals),
             data,
             "a payload has exactly one encoding"
         );

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use pontoon_kv::{
     Addresses, ArchiveRecord, Change, ClockMode, ClockState, ClusterId, Command, Database, DirectoryId,
     EvictionPolicy, FeatureLevel, GroupId, Index, Levels, Limits, MemberPurpose, MetadataVersion, NodeId,
-    Outcome, Proposal, Proposals, SessionId, SessionKind, Slot, SnapshotWriter, SplitStep,
+    Outcome, Principal, Proposal, Proposals, ProposalsBuilder, SessionId, SessionKind, Slot, SnapshotWriter,
+    SplitStep,
     acl::{User, UserChange},
     consistency::{Digest, Step},
 };
@@ -468,4 +469,30 @@ fn the_encoding_of_level_4_sessions_is_frozen() {
         let records: Vec<_> = group.pairs(1).iter().map(|(_, record)| hex(record)).collect();
         assert_eq!(records, [fields(&[start, origin, reply])], "{write}");
     }
+}
+
+#[test]
+fn a_user_is_encoded_once_per_run_of_writes() {
+    let session = SessionId(1 << 16);
+    let write = |seq| plain(session, seq, Command::get("k"));
+    let once = with_id(session, 3, write_id(session, 1, 1), Command::get("k"));
+    let sent = [(write(1), 0), (write(2), 300), (once, 7), (write(4), 300), (write(5), 0)];
+    let mut builder = ProposalsBuilder::new();
+    for (proposal, user) in &sent {
+        builder.push_from(proposal, Some(Principal(*user)));
+    }
+    let payload = builder.finish();
+    let [first, second, once, fourth, fifth] =
+        sent.each_ref().map(|(proposal, _)| hex(&Proposals::encode(std::slice::from_ref(proposal))[3..]));
+    let expected = ["02 0500", "0b 00", &first, "0b ac02", &second, &once, &fourth, "0b 00", &fifth];
+    assert_eq!(hex(&payload), fields(&expected));
+
+    let users = |data| {
+        let (_, proposals) = Proposals::decode_with_users(data).unwrap();
+        Vec::from_iter(proposals.into_iter().map(|(_, user)| user.map(|user| user.0)))
+    };
+    assert_eq!(users(payload.clone()), [Some(0), Some(300), None, Some(300), Some(0)]);
+    let proposals = sent.map(|(proposal, _)| proposal);
+    assert_eq!(users(Proposals::encode(&proposals)), [None; 5]);
+    assert_eq!(Proposals::decode(payload).unwrap(), proposals);
 }

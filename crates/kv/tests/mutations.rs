@@ -6,7 +6,8 @@ use ::bytes::Bytes;
 use common::*;
 use pontoon_fuzz_support::Target;
 use pontoon_kv::{
-    Change, Command, Encoding, GroupId, Limits, Proposals, Reply, SessionId, SessionKind, SnapshotWriter,
+    Change, Command, Encoding, GroupId, Limits, Principal, Proposals, ProposalsBuilder, Reply, SessionId,
+    SessionKind, SnapshotWriter,
     acl::{User, UserChange},
     fuzz,
     layout::{CHUNK_BYTES, USER_KEY_PREFIX_BYTES},
@@ -56,7 +57,12 @@ fn blocks() {
         plain(session, 301, anna.permit(command("EVAL x 0")).unwrap()),
         server_request(session, 2, 1, 5, Command::batch(commands)),
     ];
-    let examples = [Proposals::encode(&proposals).to_vec(), Proposals::encode(&proposals[3..4]).to_vec()];
+    let mut with_users = ProposalsBuilder::new();
+    for (at, user) in [(7, 0), (5, 0), (6, 300), (0, 300), (7, 300)] {
+        with_users.push_from(&proposals[at], Some(Principal(user)));
+    }
+    let examples = [Proposals::encode(&proposals), Proposals::encode(&proposals[3..4]), with_users.finish()]
+        .map(Vec::from);
     Target { name: "proposals", check: fuzz::proposals, held_bytes_max: 16 << 10 }.run(&examples);
 }
 

@@ -23,7 +23,8 @@ impl Ticket {
     pub const RESERVED: Ticket = Ticket(u64::MAX);
 }
 
-/// The source of a request, whose earlier failures decide the step limit of a write.
+/// The source of a request. The log records its user, and its earlier failures decide the step
+/// limit of a write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sender {
     /// Identifies the client's connection on this server.

@@ -282,19 +282,23 @@ impl Requests {
             Payloads::new(config.payload_bytes_max, config.append_bytes_max as usize, proposer);
         let initialized_term = bootstrap_term.filter(|term| *term != self.initialized_term);
         if initialized_term.is_some() {
-            assert!(payloads.push(&self.initialization(config)), "there is room for the first");
+            assert!(payloads.push(&self.initialization(config), None), "there is room for the first");
         }
         let mut calls = 0;
         let mut writes = 0;
         if eligible != Eligible::Nothing {
-            calls = self.calls.unproposed().take_while(|proposal| payloads.push(proposal)).count();
+            calls = self.calls.unproposed().take_while(|proposal| payloads.push(proposal, None)).count();
         }
         if eligible == Eligible::CallsAndWrites {
             if self.session.has_priority() {
                 payloads.begin_priority_entry();
             }
-            let proposals = self.session.unproposed(&self.step_limits, now);
-            writes = proposals.take_while(|proposal| payloads.push(proposal)).count();
+            let records_users = self.gate.level.rules().records_users;
+            writes = self
+                .session
+                .unproposed(&self.step_limits, now)
+                .take_while(|(proposal, user)| payloads.push(proposal, records_users.then_some(*user)))
+                .count();
         }
         if initialized_term.is_none() && calls + writes + self.forwarded.entries().len() == 0 {
             return None;

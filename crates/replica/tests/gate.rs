@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pontoon_kv::{
-    Change, Command, FeatureLevel, Guard, Levels, Members, NodeId, SessionId, acl::UserChange,
-    consistency::Step,
+    Change, Command, FeatureLevel, Guard, Levels, Members, NodeId, Principal, Proposals, SessionId,
+    acl::UserChange, consistency::Step,
 };
-use pontoon_replica::{Input, Request};
+use pontoon_replica::{Input, Request, Sender, Ticket};
 
 use crate::script::{NOTHING, Script, command, once};
 
@@ -106,5 +106,22 @@ fn the_gate_admits_what_the_first_level_has() {
             member.request(1, Request::Change(change.clone()));
             assert!(has_proposed(&mut member), "{change:?}");
         }
+    }
+}
+
+#[test]
+fn users_enter_the_log_only_at_a_level_that_records_them() {
+    for level in FeatureLevel::all() {
+        let mut leader = Script::leader(3);
+        set_level(&mut leader, level);
+        for (ticket, user) in [(1, 7), (2, 7), (3, 0)] {
+            let sender = Sender { connection: 1, user: Principal(user) };
+            leader.replica.step(Input::Request(Ticket(ticket), sender, Request::Plain(command("INCR a"))));
+        }
+        leader.pass(1);
+        let (_, proposals) = Proposals::decode_with_users(leader.entry(leader.last()).data.clone()).unwrap();
+        let users = Vec::from_iter(proposals.into_iter().map(|(_, user)| user));
+        let expected = [7, 7, 0].map(|user| level.rules().records_users.then_some(Principal(user)));
+        assert_eq!(users, expected, "at level {level}");
     }
 }

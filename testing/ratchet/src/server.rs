@@ -15,7 +15,7 @@ use pontoon_connection::{
 };
 use pontoon_kv::{
     Applied, CallId, ClusterTime, Command, Database, Entry, GroupId, Guard, Index, Limits, Machine, NodeId,
-    Outcome, Proposal, Proposals, ProposalsBuilder, Seq, SessionId, SessionKind, Term,
+    Outcome, Principal, Proposal, Proposals, ProposalsBuilder, Seq, SessionId, SessionKind, Term,
 };
 use pontoon_replica::{Answer, Request};
 use pontoon_resp::{Parsed, Protocol, RequestLimits, RequestParser, Sink};
@@ -134,7 +134,7 @@ impl Server {
         let (mut payload, mut tickets) = (ProposalsBuilder::new(), Vec::with_capacity(writes.len()));
         for (ticket, command) in writes {
             self.last_seq.0 += 1;
-            payload.push(&Proposal::Server {
+            let proposal = Proposal::Server {
                 session,
                 seq: self.last_seq,
                 ack,
@@ -143,7 +143,8 @@ impl Server {
                 step_limit: None,
                 write_id: None,
                 command,
-            });
+            };
+            payload.push_from(&proposal, Some(Principal::default()));
             tickets.push(ticket);
         }
         for (ticket, outcome) in tickets.into_iter().zip(apply(&mut self.machine, payload.finish())) {

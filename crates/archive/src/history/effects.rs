@@ -12,7 +12,7 @@ use pontoon_kv::{
 use super::write::{Action, Write};
 use crate::{
     args::FilterArgs,
-    history::writer::{Sender, proposals, read_past},
+    history::writer::{proposals, read_past},
     restore::not_applied,
 };
 
@@ -49,11 +49,10 @@ pub(super) fn apply<S: Store>(
             }
         }
         if let Some(position) = step.position.filter(|_| is_flushed || !changed.is_empty())
-            && let Proposal::Server { command, write_id, .. } =
+            && let (Proposal::Server { command, .. }, sender) =
                 &decoded.get_or_insert_with(|| proposals(entry))[position]
         {
-            let sender = Sender::of(command, *write_id);
-            writes.extend(Write::of_request(command, &sender, culprits(command, &changed, is_flushed)));
+            writes.extend(Write::of_request(command, sender, culprits(command, &changed, is_flushed)));
         }
         past.advance(step).map_err(not_applied)?;
     }

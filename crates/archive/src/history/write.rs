@@ -10,7 +10,7 @@ use sha1::{Digest, Sha1};
 use crate::{
     archive::Archive,
     args::{EVICTION_COMMAND, FilterArgs, HistoryArgs, USERS_COMMAND},
-    history::writer::{Sender, Writer, labels, proposals},
+    history::writer::{Sender, Writer, is_from_server, labels, proposals},
 };
 
 /// Limits on the number of keys per line and on the displayed length of each key.
@@ -69,21 +69,29 @@ impl Write {
     /// Returns every write requested in an entry, whether or not it had any effect.
     pub(super) fn all_of(entry: &Entry) -> Vec<Write> {
         let mut writes = Vec::new();
-        for proposal in proposals(entry) {
+        for (proposal, sender) in proposals(entry) {
             match proposal {
-                Proposal::Server { command, write_id, .. } => {
+                Proposal::Server { command, .. } => {
                     let parts = command.parts().iter().filter(|part| !part.is_read());
                     let actions = parts.map(|part| Action::Command(part.clone(), Vec::new())).collect();
-                    writes.extend(Write::of_request(&command, &Sender::of(&command, write_id), actions));
+                    writes.extend(Write::of_request(&command, &sender, actions));
                 }
-                Proposal::Admin { change: Change::Users { author, change }, .. } => {
-                    let sender = Sender::named(author.map(|author| author.name));
+                Proposal::Admin { change: Change::Users { change, .. }, .. } => {
                     writes.push(Write { action: Action::Users(change), sender, is_undo: false });
                 }
                 _ => {}
             }
         }
         writes
+    }
+
+    /// Whether a client has asked for the write, unlike an expiry or an eviction.
+    pub(super) fn is_from_client(&self) -> bool {
+        match &self.action {
+            Action::Command(command, _) => !is_from_server(command),
+            Action::Users(_) => true,
+            Action::Expiry(..) | Action::Eviction(..) => false,
+        }
     }
 
     /// Whether a requested write passes `--command` and `--database`.

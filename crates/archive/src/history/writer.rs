@@ -1,7 +1,7 @@
 //! Determines who sent a request in the log, and whether it matches the filters.
 //!
 //! The log records a user and a proxy for every write with an id, which covers proxies and `ONCE`.
-//! Of other writes, only scripts and flushes name their user.
+//! Other writes have a user from feature level 5. Before that, only scripts and flushes did.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use pontoon_archive_rules::Moment;
 use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_kv::{
-    Command, Credentials, Database, Entry, Grant, Principal, Proposal, Proposals, ProxyId, Reply, WriteId,
+    Change, Command, Credentials, Database, Entry, Grant, Principal, Proposal, Proposals, ProxyId, Reply,
     acl::Users, glob, trace::Past,
 };
 use pontoon_resp::parse_integer;
@@ -31,6 +31,8 @@ pub(crate) struct Sender {
 pub(crate) struct Writer {
     pub(crate) user: Option<String>,
     pub(crate) proxy: Option<ProxyId>,
+    /// Whether `user` is a name, rather than missing or a number.
+    is_named: bool,
 }
 
 /// The names of all users seen so far, including deleted ones.
@@ -41,13 +43,18 @@ pub(crate) struct Names {
 }
 
 impl Sender {
-    pub(crate) fn of(command: &Command, write_id: Option<WriteId>) -> Sender {
-        let author = command.parts().iter().find_map(Command::author).cloned();
-        Sender { credentials: write_id.map(|id| id.sender), author }
-    }
-
-    pub(crate) fn named(author: Option<Bytes>) -> Sender {
-        Sender { credentials: None, author }
+    /// `user` is the one that the entry names for a write without an id.
+    fn of(proposal: &Proposal, user: Option<Principal>) -> Sender {
+        match proposal {
+            Proposal::Server { command, write_id, .. } if !is_from_server(command) => Sender {
+                credentials: write_id.map(|id| id.sender).or(user.map(Credentials::from)),
+                author: command.parts().iter().find_map(Command::author).cloned(),
+            },
+            Proposal::Admin { change: Change::Users { author: Some(author), .. }, .. } => {
+                Sender { credentials: None, author: Some(author.name.clone()) }
+            }
+            _ => Sender::default(),
+        }
     }
 }
 
@@ -68,16 +75,18 @@ impl Names {
     pub(crate) fn writer(&self, sender: &Sender) -> Writer {
         let name = self.name(sender).map(|name| String::from_utf8_lossy(name).into_owned());
         Writer {
+            is_named: name.is_some(),
             user: name.or_else(|| Some(format!("#{:016x}", sender.credentials?.user.0))),
             proxy: sender.credentials.and_then(|credentials| credentials.grant).map(Grant::proxy),
         }
     }
 
     fn name<'a>(&'a self, sender: &'a Sender) -> Option<&'a [u8]> {
-        match sender.credentials.map(|credentials| credentials.user) {
-            Some(user) if user == Principal::default() => Some(b"default"),
-            user => sender.author.as_deref().or_else(|| self.names.get(&user?).map(|name| &name[..])),
-        }
+        // The author comes first, because another shard forwards a function change as `default`.
+        sender.author.as_deref().or_else(|| match sender.credentials?.user {
+            user if user == Principal::default() => Some(b"default"),
+            user => self.names.get(&user).map(|name| &name[..]),
+        })
     }
 }
 
@@ -100,8 +109,20 @@ impl FilterArgs {
     }
 
     pub(crate) fn has_writer(&self, writer: &Writer) -> bool {
-        (self.users.is_empty() || writer.user.as_ref().is_some_and(|user| self.users.contains(user)))
-            && (self.proxies.is_empty() || writer.proxy.is_some_and(|proxy| self.proxies.contains(&proxy)))
+        self.has_user(writer) && self.has_proxy(writer)
+    }
+
+    /// Whether a writer fails `--user`, although it may be one of those users.
+    pub(crate) fn may_miss_writer(&self, writer: &Writer) -> bool {
+        !writer.is_named && !self.has_user(writer) && self.has_proxy(writer)
+    }
+
+    fn has_user(&self, writer: &Writer) -> bool {
+        self.users.is_empty() || writer.user.as_ref().is_some_and(|user| self.users.contains(user))
+    }
+
+    fn has_proxy(&self, writer: &Writer) -> bool {
+        self.proxies.is_empty() || writer.proxy.is_some_and(|proxy| self.proxies.contains(&proxy))
     }
 
     /// Whether `--command` selects a command, which may be a part of an undo.
@@ -149,9 +170,19 @@ pub(crate) fn read_past(past: &Past, database: Database, words: &[Bytes]) -> Res
     past.read(&Command::parse(database, words).expect("it's a valid command")).map_err(not_applied)
 }
 
-/// Decodes an entry's proposals. Raft's internal entries have none.
-pub(crate) fn proposals(entry: &Entry) -> Vec<Proposal> {
-    Proposals::decode(entry.data.clone()).unwrap_or_default()
+/// Decodes an entry's proposals, with their senders. Raft's internal entries have none.
+pub(crate) fn proposals(entry: &Entry) -> Vec<(Proposal, Sender)> {
+    let (_, proposals) = Proposals::decode_with_users(entry.data.clone()).unwrap_or_default();
+    let with_sender = |(proposal, user)| {
+        let sender = Sender::of(&proposal, user);
+        (proposal, sender)
+    };
+    proposals.into_iter().map(with_sender).collect()
+}
+
+/// Whether a server has sent a command on its own behalf, so that it's no user's work.
+pub(super) fn is_from_server(command: &Command) -> bool {
+    command.is_eviction() || command.is_subscription_report()
 }
 
 /// Returns the command with which `pontoon undo` labels its write of `key` in the log. It says that

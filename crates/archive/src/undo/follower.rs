@@ -171,7 +171,7 @@ impl Follower {
                     let is_early = selected_until_ms.is_none();
                     tracker.apply(machine, &Applied { archive, entry, proposals, is_early, progress })?;
                     let closes = |barrier: &mut SessionId| {
-                        proposals.iter().any(|proposal| matches!(proposal, Proposal::Close { session, .. } if session == barrier))
+                        proposals.iter().any(|(proposal, _)| matches!(proposal, Proposal::Close { session, .. } if session == barrier))
                     };
                     if barrier.take_if(closes).is_some() {
                         selected_until_ms.get_or_insert(Moment::of(machine).unix_ms);

@@ -11,7 +11,7 @@ use super::{
     record::{Outcome, Record},
     tracker::Tracker,
 };
-use crate::{archive::warn, args::UndoArgs};
+use crate::args::UndoArgs;
 
 /// The number of keys with each outcome.
 #[derive(Default)]
@@ -33,20 +33,12 @@ pub(super) fn selection(tracker: &Tracker, since_ms: u64, until_ms: u64) {
         tracker.selected
     ));
     for (writer, count) in &tracker.writers {
-        let name =
-            if writer.user.is_some() { writer.to_string() } else { "  sent directly to a server".into() };
+        let name = if writer.user.is_some() { writer.to_string() } else { "  by an unknown user".into() };
         print_line(format_args!("{count:>8}{name}"));
     }
     let others = tracker.selected - tracker.writers.values().sum::<u64>();
     if others > 0 {
         print_line(format_args!("{others:>8}  by others"));
-    }
-    if tracker.anonymous > 0 {
-        warn(format_args!(
-            "--user can't select {} writes that were sent directly to a server, because the log doesn't name \
-             their users",
-            tracker.anonymous
-        ));
     }
 }
 

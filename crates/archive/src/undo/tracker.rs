@@ -45,7 +45,7 @@ pub(super) struct Tracker<'a> {
 pub(super) struct Applied<'a> {
     pub(super) archive: &'a Archive,
     pub(super) entry: &'a Entry,
-    pub(super) proposals: &'a [Proposal],
+    pub(super) proposals: &'a [(Proposal, Sender)],
     /// Whether the entry precedes the start of this command. Later writes are never selected.
     pub(super) is_early: bool,
     pub(super) progress: &'a Progress,
@@ -88,12 +88,12 @@ impl Tracker<'_> {
         let past = Arc::new(Mutex::new(past));
         let moment = Moment::of(machine);
         let request_at = |names: &Names, position: usize| match &applied.proposals[position] {
-            Proposal::Server { command, write_id, .. } if !command.is_eviction() => Some(Request {
+            (Proposal::Server { command, .. }, sender) if !command.is_eviction() => Some(Request {
                 applied,
                 moment,
                 place: moment.index.0 * Proposals::PROPOSALS_MAX as u64 + position as u64,
                 command,
-                writer: names.writer(&Sender::of(command, *write_id)),
+                writer: names.writer(sender),
                 labels: labels(command).collect(),
                 past: &past,
             }),
@@ -134,8 +134,13 @@ impl Tracker<'_> {
                 keys.push((database, key, is_consumed));
             }
         }
-        let is_anonymous = !self.filter.users.is_empty() && request.writer.user.is_none();
-        self.anonymous += u64::from(is_anonymous && self.may_match(request));
+        if self.filter.may_miss_writer(&request.writer) && self.may_match(request) {
+            let is_selectable = |KeyChange { database, key, effect }: &KeyChange| match effect {
+                Effect::Flush => self.filter.has_database(*database),
+                effect => effect.is_write() && self.filter.has_key(*database, key),
+            };
+            self.anonymous += u64::from(changes.iter().any(is_selectable));
+        }
         let matches = self.matches(request);
         let flushes = changes.iter().filter(|change| change.effect == Effect::Flush);
         let mut has_flushed = false;

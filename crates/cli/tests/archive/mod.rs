@@ -6,6 +6,7 @@ mod moments;
 mod monitoring;
 mod timelines;
 mod undo;
+mod users;
 
 use std::{
     fs::{self, File},

@@ -37,12 +37,16 @@ fn a_mistake_is_found_and_undone() {
     assert!(archiver.wait().success());
 
     let found = archive.run("history", &["--command", "flushdb,flushall"]).stdout;
-    let [when, "entry", entry, "db", "0", "FLUSHALL"] = found.split_whitespace().collect::<Vec<_>>()[..]
+    let [when, "entry", entry, "db", "0", "FLUSHALL", "by", "default"] =
+        found.split_whitespace().collect::<Vec<_>>()[..]
     else {
         panic!("{found}");
     };
     let search = |flags: &[&str]| archive.run("history", flags).expect(0, &[]).stdout.clone();
-    assert_eq!(search(&["--key", "user:*"]), format!("{when}  entry {entry}  db 0  SET \"user:1\"\n{found}"));
+    assert_eq!(
+        search(&["--key", "user:*"]),
+        format!("{when}  entry {entry}  db 0  SET \"user:1\"  by default\n{found}")
+    );
     assert_eq!(search(&["--entry", entry]).lines().count(), 2);
     assert_eq!(search(&["--command", "flushall", "--since", when, "--until", when]), found);
     assert_eq!(search(&["--command", "flushall", "--since", "0s"]), "");

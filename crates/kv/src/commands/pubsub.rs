@@ -100,6 +100,11 @@ impl Command {
         }
         Command::new(&REPORT, Database::FIRST, &args).expect("there are enough arguments")
     }
+
+    /// Whether this is a server's [report](Command::report_subscriptions) of its subscribers.
+    pub fn is_subscription_report(&self) -> bool {
+        self.spec().number == REPORT.number
+    }
 }
 
 /// `SUBSCRIPTIONS node process first {topic name count}...`

@@ -132,8 +132,8 @@ impl Entry {
     /// The request keeps its sequence number, so its session accepts later requests and rejects
     /// duplicates of this one. Other proposals keep their positions, from which ids are derived.
     pub fn skip(&mut self, position: usize) -> Option<String> {
-        let (proposer, mut proposals) = Proposals::decode_with_proposer(self.data.clone()).ok()?;
-        let proposal = proposals.get_mut(position)?;
+        let (proposer, mut proposals) = Proposals::decode_with_users(self.data.clone()).ok()?;
+        let (proposal, _) = proposals.get_mut(position)?;
         let description = describe(proposal);
         match proposal {
             Proposal::Server { command, .. } => {
@@ -150,7 +150,7 @@ impl Entry {
                 };
             }
         }
-        self.data = Proposals::encode_with_proposer(proposer, &proposals);
+        self.data = Proposals::encode_with_users(proposer, &proposals);
         Some(description)
     }
 }

@@ -48,7 +48,7 @@ impl Replica {
 /// has left.
 #[cold]
 pub(super) fn is_report(request: &Request) -> bool {
-    request.command().is_some_and(|command| command.spec() == empty_report(NodeId(0)).spec())
+    request.command().is_some_and(Command::is_subscription_report)
 }
 
 fn empty_report(member: NodeId) -> Command {

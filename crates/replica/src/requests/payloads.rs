@@ -1,6 +1,6 @@
 //! Packs proposals into log entries.
 
-use pontoon_kv::{Guard, Proposal, Proposals, ProposalsBuilder, Proposer};
+use pontoon_kv::{Guard, Principal, Proposal, Proposals, ProposalsBuilder, Proposer};
 use raft::eraftpb;
 
 /// Log entries that are being filled with proposals, up to about `payload_bytes_max` in each.
@@ -20,7 +20,7 @@ impl Payloads {
 
     /// Adds a proposal, or returns false if the entries have reached `bytes_max`. The last proposal
     /// may exceed that limit by any amount. So may a chain, which works only within an entry.
-    pub(crate) fn push(&mut self, proposal: &Proposal) -> bool {
+    pub(crate) fn push(&mut self, proposal: &Proposal, user: Option<Principal>) -> bool {
         let is_chained = matches!(proposal, Proposal::Server { guard: Guard::Chained, step_limit: None, .. });
         if self.bytes_left == 0 && !is_chained {
             return false;
@@ -30,7 +30,7 @@ impl Payloads {
             self.seal();
         }
         let before = self.payload.bytes();
-        self.payload.push(proposal);
+        self.payload.push_from(proposal, user);
         self.bytes_left = self.bytes_left.saturating_sub(self.payload.bytes() - before);
         true
     }
@@ -77,7 +77,7 @@ mod tests {
             write_id: None,
             command,
         };
-        (0..100).for_each(|_| assert!(payloads.push(&request)));
+        (0..100).for_each(|_| assert!(payloads.push(&request, None)));
         let sizes: Vec<_> = payloads.finish().iter().map(|entry| entry.data.len()).collect();
         let (last, full) = sizes.split_last().expect("there are entries");
         assert!(full.iter().all(|size| (1_000..1_200).contains(size)) && *last < 1_200, "{sizes:?}");

@@ -198,13 +198,13 @@ impl ServerSession {
         self.has_priority
     }
 
-    /// Returns the next proposals of the present attempt, in order. There are none without a
-    /// session.
+    /// Returns the next proposals of the present attempt, in order and with their users. There are
+    /// none without a session.
     pub(crate) fn unproposed(
         &mut self,
         step_limits: &StepLimits,
         now: u64,
-    ) -> impl Iterator<Item = Proposal> {
+    ) -> impl Iterator<Item = (Proposal, Principal)> {
         let session = self.id;
         let from = if session.is_some() { self.proposed } else { self.writes.len() };
         let due = from..self.writes.len().min(self.proposed_max).max(from);
@@ -214,15 +214,18 @@ impl ServerSession {
         }
         let ack = Seq(self.writes.front().map_or(0, |write| write.seq));
         let attempt = self.attempt;
-        self.writes.range(due).map(move |write| Proposal::Server {
-            session: session.expect("without a session, there are no proposals"),
-            seq: Seq(write.seq),
-            ack,
-            attempt,
-            guard: write.guard,
-            step_limit: step_limits.choose(write.sender, &write.command, now),
-            write_id: write.write_id,
-            command: write.command.clone(),
+        self.writes.range(due).map(move |write| {
+            let proposal = Proposal::Server {
+                session: session.expect("without a session, there are no proposals"),
+                seq: Seq(write.seq),
+                ack,
+                attempt,
+                guard: write.guard,
+                step_limit: step_limits.choose(write.sender, &write.command, now),
+                write_id: write.write_id,
+                command: write.command.clone(),
+            };
+            (proposal, write.sender.user)
         })
     }
 

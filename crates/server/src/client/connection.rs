@@ -36,6 +36,7 @@ use std::{
 };
 
 use pontoon_connection::{ConnectionMachine, End};
+use pontoon_kv::acl::User;
 use pontoon_net::{
     task::{Interrupt, if_ready},
     tls::Accepted,
@@ -159,6 +160,8 @@ struct Connection<'a> {
     time_slice: TimeSlice,
     /// Number of the oldest request in the pipeline, and the time since which it's the oldest.
     oldest: Option<(u32, Instant)>,
+    /// The user to whom the core attributes this connection's requests.
+    sender: Option<Arc<User>>,
     /// Whether the machine wants to preview further requests, although it can't accept them.
     awaits_preview: bool,
     interrupt: Arc<Interrupt>,
@@ -234,6 +237,7 @@ impl<'a> Connection<'a> {
             in_transit: Vec::new(),
             time_slice: TimeSlice::default(),
             oldest: None,
+            sender: None,
             awaits_preview: false,
             interrupt,
             abandoned: None,

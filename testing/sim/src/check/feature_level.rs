@@ -13,11 +13,12 @@ use super::{Violation, ensure};
 pub(crate) fn check_feature_level(mut level: FeatureLevel, entries: &[Entry]) -> Result<(), Violation> {
     for entry in entries {
         // Empty entries and memberships have no proposals.
-        for proposal in Proposals::decode(entry.data.clone()).unwrap_or_default() {
+        let (_, proposals) = Proposals::decode_with_users(entry.data.clone()).unwrap_or_default();
+        for (proposal, user) in proposals {
             ensure!(
-                needed_level(&proposal) <= level,
+                needed_level(&proposal) <= level && (user.is_none() || level.rules().records_users),
                 "the log stays within the feature level",
-                "at level {level}, entry {} has {proposal:?}",
+                "at level {level}, entry {} has {proposal:?} from {user:?}",
                 entry.index
             );
             if let Proposal::Admin { change: Change::RaiseLevel { level: raised }, .. } = proposal {

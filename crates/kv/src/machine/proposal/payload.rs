@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use crate::{
-    DiskSpace, Proposal,
+    DiskSpace, Principal, Proposal,
     codec::{DecodeError, Decoder, Encoding, put_varint},
     commands::codec::COMMAND_BYTES_MIN,
 };
@@ -13,6 +13,8 @@ const VERSION: u8 = 2;
 /// Version of a payload that has a [`Proposer`].
 const VERSION_WITH_PROPOSER: u8 = 3;
 const HEADER_BYTES: usize = 3;
+/// Tag of a user marker, which names the user of the following writes that have no id.
+const USER_MARKER: u8 = 11;
 
 /// Length of the shortest proposal, a `Once`: tag, session, seq, ack and a command.
 const PROPOSAL_BYTES_MIN: usize = 4 + COMMAND_BYTES_MIN;
@@ -20,6 +22,9 @@ const PROPOSAL_BYTES_MIN: usize = 4 + COMMAND_BYTES_MIN;
 /// The payload of one log entry: 1 to [`Proposals::PROPOSALS_MAX`] proposals, executed in order.
 #[derive(Debug)]
 pub enum Proposals {}
+
+/// A proposal, and its user if a user marker covers it. A [write id](crate::WriteId) has its own.
+type Attributed = (Proposal, Option<Principal>);
 
 /// The proposing server's state at the time of the proposal. It is stored in the log so that all
 /// replicas base their decisions on the same values.
@@ -60,6 +65,15 @@ impl Proposals {
         builder.finish()
     }
 
+    /// The inverse of [`Proposals::decode_with_users`].
+    pub(crate) fn encode_with_users(proposer: Option<Proposer>, proposals: &[Attributed]) -> Bytes {
+        let mut builder = proposer.map_or_else(ProposalsBuilder::new, ProposalsBuilder::with_proposer);
+        for (proposal, user) in proposals {
+            builder.push_from(proposal, *user);
+        }
+        builder.finish()
+    }
+
     /// Decodes a payload. The keys and values of its proposals are slices of `data`.
     ///
     /// # Errors
@@ -75,27 +89,65 @@ impl Proposals {
     ///
     /// Like [`Proposals::decode`].
     pub fn decode_with_proposer(data: Bytes) -> Result<(Option<Proposer>, Vec<Proposal>), DecodeError> {
-        let has_proposer = data.first() == Some(&VERSION_WITH_PROPOSER);
-        let mut from = Decoder::new(data);
-        from.version("log entry", if has_proposer { VERSION_WITH_PROPOSER } else { VERSION })?;
-        let count = usize::from(u16::from_le_bytes(from.array()?));
-        let proposer = match has_proposer {
-            true => Some(Proposer { slow_steps: from.varint()?, disk_space: read_disk_space(&mut from)? }),
-            false => None,
-        };
-        if count == 0 {
-            return Err(DecodeError::Invalid("a log entry has no proposals"));
-        }
-        if count > from.remaining() / PROPOSAL_BYTES_MIN {
-            return Err(DecodeError::Truncated);
-        }
-        let mut proposals = Vec::with_capacity(count);
-        for _ in 0..count {
-            proposals.push(Proposal::read(&mut from)?);
-        }
-        from.finish()?;
-        Ok((proposer, proposals))
+        decode(data, |proposal, _| proposal)
     }
+
+    /// Decodes a payload like [`Proposals::decode_with_proposer`], and also returns the user of
+    /// each write that has no id, if the payload names one.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Proposals::decode`].
+    pub fn decode_with_users(data: Bytes) -> Result<(Option<Proposer>, Vec<Attributed>), DecodeError> {
+        decode(data, |proposal, user| {
+            let user = user.filter(|_| needs_marker(&proposal));
+            (proposal, user)
+        })
+    }
+}
+
+/// Decodes a payload. `item` gets each proposal with the user of the latest marker.
+fn decode<T>(
+    data: Bytes,
+    item: impl Fn(Proposal, Option<Principal>) -> T,
+) -> Result<(Option<Proposer>, Vec<T>), DecodeError> {
+    let has_proposer = data.first() == Some(&VERSION_WITH_PROPOSER);
+    let mut from = Decoder::new(data);
+    from.version("log entry", if has_proposer { VERSION_WITH_PROPOSER } else { VERSION })?;
+    let count = usize::from(u16::from_le_bytes(from.array()?));
+    let proposer = match has_proposer {
+        true => Some(Proposer { slow_steps: from.varint()?, disk_space: read_disk_space(&mut from)? }),
+        false => None,
+    };
+    if count == 0 {
+        return Err(DecodeError::Invalid("a log entry has no proposals"));
+    }
+    if count > from.remaining() / PROPOSAL_BYTES_MIN {
+        return Err(DecodeError::Truncated);
+    }
+    let mut items = Vec::with_capacity(count);
+    let mut user = None;
+    for _ in 0..count {
+        let is_marked = from.skip(USER_MARKER);
+        if is_marked {
+            let next = Principal(from.varint()?);
+            if user.replace(next) == Some(next) {
+                return Err(DecodeError::Invalid("a user marker repeats the previous one"));
+            }
+        }
+        let proposal = Proposal::read(&mut from)?;
+        if is_marked && !needs_marker(&proposal) {
+            return Err(DecodeError::Invalid("a user marker must precede a write without an id"));
+        }
+        items.push(item(proposal, user));
+    }
+    from.finish()?;
+    Ok((proposer, items))
+}
+
+/// Whether only a marker can name the user of a proposal.
+fn needs_marker(proposal: &Proposal) -> bool {
+    matches!(proposal, Proposal::Server { write_id: None, .. })
 }
 
 fn read_disk_space(from: &mut Decoder) -> Result<DiskSpace, DecodeError> {
@@ -112,6 +164,8 @@ fn read_disk_space(from: &mut Decoder) -> Result<DiskSpace, DecodeError> {
 pub struct ProposalsBuilder {
     out: Vec<u8>,
     len: u16,
+    /// The user of the latest marker.
+    user: Option<Principal>,
 }
 
 impl ProposalsBuilder {
@@ -119,7 +173,7 @@ impl ProposalsBuilder {
     pub fn new() -> ProposalsBuilder {
         let mut out = Vec::with_capacity(256);
         out.extend([VERSION, 0, 0]);
-        ProposalsBuilder { out, len: 0 }
+        ProposalsBuilder { out, len: 0, user: None }
     }
 
     /// Starts an empty payload that carries the proposer's state.
@@ -140,6 +194,22 @@ impl ProposalsBuilder {
         );
         proposal.write(&mut self.out);
         self.len += 1;
+    }
+
+    /// Appends a proposal like [`push`](Self::push), and records its user once per run of writes.
+    /// Pass a user only if the cluster [records users](crate::Rules::records_users), and then for
+    /// all writes in the payload.
+    #[inline]
+    pub fn push_from(&mut self, proposal: &Proposal, user: Option<Principal>) {
+        if let Some(next) = user
+            && self.user != user
+            && needs_marker(proposal)
+        {
+            self.user = user;
+            self.out.push(USER_MARKER);
+            put_varint(&mut self.out, next.0);
+        }
+        self.push(proposal);
     }
 
     /// Number of proposals added so far.

@@ -57,6 +57,7 @@ const LEVEL_1: Rules = Rules {
     new_indexes_are_complete: false,
     prunes_inherited_sessions: false,
     follower_commit: false,
+    records_users: false,
 };
 
 const LEVEL_2: Rules = Rules {
@@ -108,7 +109,7 @@ const LEVEL_4: Rules = Rules {
 
 const LEVEL_5: Rules = Rules {
     release: "0.4.0",
-    revision: Some(2),
+    revision: Some(3),
     is_frozen: false,
     zeroes_undefined_products: true,
     reports_missing_entries: true,
@@ -120,6 +121,7 @@ const LEVEL_5: Rules = Rules {
     new_indexes_are_complete: true,
     prunes_inherited_sessions: true,
     follower_commit: true,
+    records_users: true,
     ..LEVEL_4
 };
 
@@ -211,6 +213,8 @@ pub struct Rules {
     pub prunes_inherited_sessions: bool,
     /// Whether a leader announces its synced entries, so that a follower can commit by itself.
     pub follower_commit: bool,
+    /// Whether a log entry names the users of its writes that have no id.
+    pub records_users: bool,
 }
 
 /// The work that a write does and pays for. Steps decide whether a write exceeds its budget, so

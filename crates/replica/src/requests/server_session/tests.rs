@@ -26,7 +26,7 @@ fn push(session: &mut ServerSession, ticket: u64) {
 /// Proposes all writes that are due. Returns seq, ack and attempt of each.
 fn propose(session: &mut ServerSession, now: u64) -> Vec<(u64, u64, u32)> {
     let step_limits = StepLimits::new(&config());
-    let proposals = session.unproposed(&step_limits, now).map(|proposal| match proposal {
+    let proposals = session.unproposed(&step_limits, now).map(|(proposal, _)| match proposal {
         Proposal::Server { seq, ack, attempt, .. } => (seq.0, ack.0, attempt),
         other => panic!("{other:?}"),
     });

@@ -1,6 +1,6 @@
 //! Passes a connection's requests to its state machine, and the machine's requests to the core.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use pontoon_connection::{Host, RequestTimer, copies, is_http};
 use pontoon_kv::{ClusterMode, CommandError, Limit, Limits};
@@ -75,6 +75,9 @@ impl Connection<'_> {
                 && !subscription.admits_request()
             {
                 break Next::Messages;
+            }
+            if !self.adopt_user() {
+                break Next::Progress;
             }
             match self.input.next_request() {
                 next if self.machine.is_pipelining() && !self.may_follow_change(&next) => {
@@ -229,13 +232,29 @@ impl Connection<'_> {
         }
     }
 
+    /// Attributes the next requests to the user who is now logged in. Returns false while the
+    /// previous user's requests are in progress, because any of them may still be submitted.
+    fn adopt_user(&mut self) -> bool {
+        let Some(user) = &self.host.state.user else { return true };
+        if let Some(sender) = &self.sender {
+            if Arc::ptr_eq(sender, user) {
+                return true;
+            }
+            // A wait would outlast a refusal, and the rest of the pipeline would then run.
+            let may_wait = self.machine.is_busy() && !self.machine.refuses_pipeline();
+            if may_wait && sender.principal() != user.principal() {
+                return false;
+            }
+        }
+        self.host.core.set_user(user.principal());
+        self.sender = Some(user.clone());
+        true
+    }
+
     /// Submits the batch to the core. Returns false if it's refused, or the client was killed.
     fn submit(&mut self) -> bool {
         if !self.host.core.has_batch() {
             return true;
-        }
-        if let Ok(user) = self.host.state.principal() {
-            self.host.core.set_user(user);
         }
         match self.host.state.client.unless_killed(|| self.host.core.submit()) {
             Some(Ok(())) => return true,
