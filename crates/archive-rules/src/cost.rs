@@ -1,18 +1,28 @@
 //! Estimates how long a segment takes to replay. The archiver holds no state, so it can't measure
 //! this.
 
-use pontoon_kv::{Proposal, Proposals, registry::RUNS_SCRIPT};
+use pontoon_kv::{
+    Command, Proposal, Proposals,
+    registry::{RUNS_SCRIPT, TAKES_DUMP},
+};
 
 use super::Segment;
 
 /// Amortized download time per segment, given parallel downloads.
 const SEGMENT_US: u64 = 1_000;
+/// Cost of a command with up to two arguments.
 const COMMAND_US: u64 = 10;
+/// Cost of each further argument. Bulk writes and imports have thousands, but don't count as slow.
+const ARGUMENT_US: u64 = 2;
 /// Cost of a script, which typically runs several commands.
 const SCRIPT_US: u64 = 100;
 /// Cost per step of a slow write. Servers record their step counts in log entries.
 const SLOW_STEP_US: u64 = 2;
 const BYTES_PER_US: u64 = 100;
+/// Rate at which a serialized collection is unpacked into its elements.
+const DUMP_BYTES_PER_US: u64 = 10;
+/// The first byte of a serialized string, which has no elements.
+const DUMP_OF_STRING: u8 = 0;
 
 /// Approximate number of entries sampled per segment.
 const SAMPLES: usize = 32;
@@ -47,5 +57,16 @@ impl ReplayCost {
 
 fn proposal_us(proposal: &Proposal) -> u64 {
     let Proposal::Server { command, .. } = proposal else { return COMMAND_US };
-    command.parts().iter().map(|part| if part.spec().has(RUNS_SCRIPT) { SCRIPT_US } else { COMMAND_US }).sum()
+    command.parts().iter().map(command_us).sum()
+}
+
+fn command_us(command: &Command) -> u64 {
+    let args = command.args();
+    let mut total_us = if command.spec().has(RUNS_SCRIPT) { SCRIPT_US } else { COMMAND_US };
+    total_us += ARGUMENT_US * args.len().saturating_sub(2) as u64;
+    if command.spec().has(TAKES_DUMP) {
+        let packed = args.iter().filter(|arg| arg.first() != Some(&DUMP_OF_STRING));
+        total_us += packed.map(|arg| arg.len() as u64).sum::<u64>() / DUMP_BYTES_PER_US;
+    }
+    total_us
 }

@@ -1,11 +1,12 @@
 //! Segment boundaries, and replaying segments.
 
+use bytes::Bytes;
 use pontoon_archive_rules::{
     Catalog, Chain, ChainError, Cutter, Kind, Moment, Object, ReplayCost, Segment, Target, Timeline,
 };
 use pontoon_kv::{
-    ArchiveRecord, CallId, Change, ClockState, ClusterTime, DiskSpace, Entry, Index, NodeId, Proposal,
-    Proposals, Proposer, Term,
+    ArchiveRecord, CallId, Change, ClockState, ClusterTime, Command, Database, DiskSpace, Entry, Index,
+    NodeId, Proposal, Proposals, Proposer, Seq, SessionId, Term,
 };
 
 fn entry(index: u64, changes: &[Change]) -> Entry {
@@ -96,4 +97,33 @@ fn many_or_slow_requests_cost_more_than_their_size_implies() {
     };
     assert_eq!(estimate_ms(1, 0), 1);
     assert!(estimate_ms(10_000, 0) >= 2_000 && estimate_ms(1, 100_000) >= 2_000);
+}
+
+#[test]
+fn an_import_costs_about_as_much_as_the_writes_that_it_replaces() {
+    let estimate_ms = |requests: Vec<Vec<Bytes>>| {
+        let command = |words: &Vec<Bytes>| Command::parse(Database::FIRST, words).unwrap();
+        let write = |words| Proposal::plain_write(SessionId(1), Seq(1), command(words));
+        let data = Proposals::encode(&Vec::from_iter(requests.iter().map(write)));
+        let mut cutter = Cutter::new(Moment::default(), usize::MAX);
+        assert_eq!(cutter.push(Entry { data, ..entry(1, &[Change::ResetClock]) }), None);
+        ReplayCost::default().estimate_ms(&cutter.cut().unwrap())
+    };
+    let words = |text: &'static str| Vec::from_iter(text.split(' ').map(Bytes::from));
+    let import_ms = |rdb_type: u8, bytes: usize| {
+        let operation = [words("0 4 RESTORE key 0"), vec![vec![rdb_type; bytes].into()]].concat();
+        estimate_ms(vec![
+            [vec![words("IMPORT APPLY 1 0 0 position")], vec![operation; 1000]].concat().concat(),
+        ])
+    };
+    let direct_ms = |request: Vec<Bytes>| estimate_ms(vec![request; 1000]);
+    let string = |bytes: usize| [words("SET key"), vec![vec![b'x'; bytes].into()]].concat();
+    let members = [words("ZADD key"), vec![words("1000000 sixteen-byte-name"); 100].concat()].concat();
+    for (import, direct) in [
+        (import_ms(0, 100), direct_ms(string(100))),
+        (import_ms(0, 10_000), direct_ms(string(10_000))),
+        (import_ms(17, 2_400), direct_ms(members)),
+    ] {
+        assert!(direct >= 10 && (direct / 2..direct * 2).contains(&import), "{import} ms and {direct} ms");
+    }
 }

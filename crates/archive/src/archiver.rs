@@ -19,6 +19,7 @@ mod shards;
 mod split;
 mod spool;
 mod stream;
+mod tail;
 
 use std::{
     io::{self, Read},

@@ -18,7 +18,7 @@ use tracing::{error, info, warn};
 
 use super::{
     POLL_INTERVAL, Shared, Warnings,
-    check::{ArchiveCheck, Condition},
+    check::{ArchiveCheck, Condition, Restorable},
 };
 use crate::{
     archive::{Archive, ReadError, identify},
@@ -105,12 +105,12 @@ fn make_base(shared: &Shared) -> Result<(), Failure> {
         return Ok(());
     }
     let stored = shared.progress.lock().stored();
-    if !check(shared, stored) {
+    let Some(restorable) = check(shared, stored) else {
         return Err(Failure::new("the backup was uploaded, but a restore wouldn't find both it and its log"));
-    }
+    };
     incoming.confirm();
     info!(entry = base.last.index.0, bytes = base.bytes, "base backup stored");
-    shared.progress.lock().on_base(base);
+    shared.progress.lock().on_base(base, restorable.tail);
     Ok(())
 }
 
@@ -134,7 +134,7 @@ fn verify_and_prepare(
 fn keep_up(shared: &Shared, retained: &mut Option<Retention>) -> Result<(), Failure> {
     let promised = shared.progress.lock().promised();
     // Never delete old objects while the newer ones can't be restored.
-    if !check(shared, promised) {
+    if check(shared, promised).is_none() {
         return Ok(());
     }
     let deleted = delete_old(shared, retained);
@@ -142,15 +142,15 @@ fn keep_up(shared: &Shared, retained: &mut Option<Retention>) -> Result<(), Fail
     deleted
 }
 
-/// Checks that a restore would reach the `promised` entry, and raises the gap alert if not. Blocks
-/// until the store can be listed.
-fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
-    let Some((timeline, _)) = promised else { return false };
+/// Returns what a restore would use if it reaches the `promised` entry, and raises the gap alert if
+/// not. Blocks until the store can be listed.
+fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> Option<Restorable> {
+    let (timeline, _) = promised?;
     let take = || ArchiveCheck::take(shared).inspect_err(|_| shared.progress.lock().on_listing_failed());
-    let Some(check) = shared.retry("listing the archive", take) else { return false };
+    let check = shared.retry("listing the archive", take)?;
     if check.timeline > timeline || check.timeline == timeline && check.condition == Condition::Forked {
         shared.progress.lock().abandoned = Some(timeline);
-        return false;
+        return None;
     }
     if check.reach() < promised || check.condition == Condition::Corrupt {
         let found = check.restorable.filter(|found| found.base.timeline == timeline);
@@ -160,10 +160,10 @@ fn check(shared: &Shared, promised: Option<(Timeline, Index)>) -> bool {
             "objects are missing, truncated or unlisted: check the object store. Making a new base backup"
         );
         shared.progress.lock().on_corruption(found, now_ms());
-        return false;
+        return None;
     }
     shared.progress.lock().on_checked();
-    true
+    check.restorable
 }
 
 /// Whether the newer base backups may have come from a diverged server.

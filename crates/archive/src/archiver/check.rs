@@ -4,7 +4,7 @@ use pontoon_archive_rules::{Kind, Moment, Object, Refusal, Target, Timeline};
 use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_kv::Index;
 
-use super::Shared;
+use super::{Shared, tail::Tail};
 
 /// The status of an archive's newest timeline. The default value describes an empty archive.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(super) enum Condition {
 pub(super) struct Restorable {
     pub(super) base: Object,
     pub(super) last: Moment,
-    pub(super) replay_ms: u64,
+    pub(super) tail: Tail,
 }
 
 impl ArchiveCheck {
@@ -51,8 +51,8 @@ impl ArchiveCheck {
         };
         let restorable = match own.objects(Kind::Base).last() {
             Some(&base) if shared.archive.is_listed()? => {
-                let replay_ms = own.chain(base.last.index).map(|segment| u64::from(segment.replay_ms)).sum();
-                Some(Restorable { base, last: own.reach(base.last), replay_ms })
+                let tail = own.chain(base.last.index).fold(Tail::default(), Tail::with);
+                Some(Restorable { base, last: own.reach(base.last), tail })
             }
             _ => None,
         };

@@ -5,13 +5,7 @@ use std::ops::RangeInclusive;
 use pontoon_archive_rules::{Moment, Object, Timeline};
 use pontoon_kv::{ArchiveRecord, ClusterTime, Index};
 
-use super::check::Restorable;
-
-/// Minimum estimated replay time that triggers a new base backup.
-const REPLAY_MS_MIN: u64 = 300_000;
-/// Approximate load rate of a base backup. Replay time only triggers a new base backup once it also
-/// exceeds the time to load the current one.
-const BASE_BYTES_PER_MS: u64 = 20_000;
+use super::{check::Restorable, tail::Tail};
 
 #[derive(Debug, Default)]
 pub(super) struct Progress {
@@ -21,8 +15,8 @@ pub(super) struct Progress {
     record: ArchiveRecord,
     /// The newest base backup, or `None` if the archived log has no usable base.
     base: Option<Object>,
-    /// The estimated time for the replay of the segments since that base.
-    replay_ms: u64,
+    /// The segments since that base.
+    tail: Tail,
     /// The feature level at the last base backup and the current level, once a server has reported
     /// it.
     levels: Option<(u64, u64)>,
@@ -76,7 +70,7 @@ impl Progress {
     pub(super) fn on_start(&mut self, timeline: Timeline, last: Moment, found: Option<Restorable>) {
         self.stored = Some((timeline, last));
         self.base = found.filter(|found| found.last == last).map(|found| found.base);
-        self.replay_ms = found.map_or(0, |found| found.replay_ms);
+        self.tail = found.map(|found| found.tail).unwrap_or_default();
         self.set_restorable(found.map(|found| found.last));
     }
 
@@ -101,7 +95,7 @@ impl Progress {
 
     pub(super) fn on_segment(&mut self, segment: &Object) {
         self.stored = Some((segment.timeline, segment.last));
-        self.replay_ms += u64::from(segment.replay_ms);
+        self.tail = self.tail.with(segment);
         self.advance();
     }
 
@@ -116,13 +110,14 @@ impl Progress {
         self.advance();
     }
 
-    /// Records an uploaded base backup. The log must be archived from its position onward.
-    pub(super) fn on_base(&mut self, base: Object) {
+    /// Records an uploaded base backup, and the `tail` that has grown while it was being made. The
+    /// log must be archived from its position onward.
+    pub(super) fn on_base(&mut self, base: Object, tail: Tail) {
         // Another timeline may have begun while the base was made.
         if let Some((_, stored)) = self.stored.filter(|(timeline, _)| *timeline == base.timeline) {
             self.base = Some(base);
             self.set_restorable(Some(stored));
-            self.replay_ms = 0;
+            self.tail = tail;
             self.is_base_requested = false;
             self.levels = self.levels.map(|(_, level)| (level, level));
         }
@@ -140,7 +135,7 @@ impl Progress {
         let Some(base) = self.base else { return true };
         let is_old = self.now.0.saturating_sub(base.last.clock().0) >= interval_ms;
         let is_upgraded = self.levels.is_some_and(|(at_base, level)| at_base < level);
-        let is_slow = self.replay_ms >= REPLAY_MS_MIN.max(base.bytes / BASE_BYTES_PER_MS);
+        let is_slow = self.tail.is_slow(&base);
         self.is_base_requested || stored.index > base.last.index && (is_old || is_upgraded || is_slow)
     }
 
@@ -194,7 +189,11 @@ mod tests {
 
     fn after(base: Object) -> Progress {
         let mut progress = Progress::default();
-        progress.on_start(base.timeline, base.last, Some(Restorable { base, last: base.last, replay_ms: 0 }));
+        progress.on_start(
+            base.timeline,
+            base.last,
+            Some(Restorable { base, last: base.last, tail: Tail::default() }),
+        );
         progress
     }
 
@@ -204,9 +203,9 @@ mod tests {
         progress.on_break(777);
         progress.on_start(Timeline(2), object(Kind::Log, 2, 20).last, None);
         progress.on_segment(&object(Kind::Log, 2, 21));
-        progress.on_base(object(Kind::Base, 1, 20));
+        progress.on_base(object(Kind::Base, 1, 20), Tail::default());
         assert_eq!((progress.record().restorable.0, progress.wants_base(u64::MAX)), (0, true));
-        progress.on_base(object(Kind::Base, 2, 20));
+        progress.on_base(object(Kind::Base, 2, 20), Tail::default());
         assert_eq!((progress.record().restorable.0, progress.wants_base(u64::MAX)), (21, false));
         assert_eq!(progress.record().gap_unix_ms, 777);
     }
@@ -214,15 +213,23 @@ mod tests {
     #[test]
     fn age_slow_replay_or_an_upgrade_triggers_a_base_backup() {
         let wants = |replay_ms, now, level| {
-            let mut progress =
-                after(Object { bytes: 600_000 * BASE_BYTES_PER_MS, ..object(Kind::Base, 1, 5) });
+            let mut progress = after(object(Kind::Base, 1, 5));
             progress.on_cluster(ClusterTime(5_000), 1);
             progress.on_segment(&Object { replay_ms, ..object(Kind::Log, 1, 6) });
             progress.on_cluster(ClusterTime(now), level);
             progress.wants_base(10_000)
         };
-        assert!(!wants(599_999, 14_999, 1));
-        assert!(wants(600_000, 0, 1) && wants(0, 15_000, 1) && wants(0, 0, 2));
+        assert!(!wants(29_999, 14_999, 1));
+        assert!(wants(30_000, 0, 1) && wants(0, 15_000, 1) && wants(0, 0, 2));
+    }
+
+    #[test]
+    fn the_log_that_arrives_during_a_base_backup_counts_toward_the_next() {
+        let mut progress = after(object(Kind::Base, 1, 5));
+        let segment = Object { replay_ms: 30_000, ..object(Kind::Log, 1, 7) };
+        progress.on_segment(&segment);
+        progress.on_base(object(Kind::Base, 1, 6), Tail::default().with(&segment));
+        assert!(progress.wants_base(u64::MAX));
     }
 
     #[test]
