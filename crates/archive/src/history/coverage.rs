@@ -50,8 +50,8 @@ fn overlap(base: Moment, last: Moment, filter: &FilterArgs) -> Option<String> {
     let to_ms = filter.until.unwrap_or(u64::MAX).min(last.unix_ms);
     match filter.entry.map(|entry| entry.number) {
         Some(entry) => (base.index.0 < entry && entry <= last.index.0).then(|| format!("entry {entry}")),
-        // A correction of the clock can put the end before the start.
-        None if last.unix_ms < base.unix_ms => Some(format!("from {base} to {last}")),
-        None => (from_ms <= to_ms).then(|| format!("from {} to {}", time(from_ms), time(to_ms))),
+        None if from_ms <= to_ms => Some(format!("from {} to {}", time(from_ms), time(to_ms))),
+        // Across a correction of the clock, times can't tell which entries are selected.
+        None => (base.offset_ms != last.offset_ms).then(|| format!("from {base} to {last}")),
     }
 }
