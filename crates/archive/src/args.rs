@@ -124,7 +124,7 @@ been deferred or sent again, the log is replayed in TMPDIR, so that only the cop
 The log records scripts, but not the commands they call. To find a script's effects, use --key, which \
 replays the log in TMPDIR and needs enough space there for the data set. Add --since to speed it up.
 
-Most writes that were sent directly to a server, without a proxy or ONCE, have no recorded user.
+The period that was searched is printed on stderr. It never extends beyond the archive.
 
 Examples:
   pontoon history s3://backups/orders

@@ -1,10 +1,13 @@
 //! `pontoon history`: lists an archive's restorable time ranges, or searches its log for writes.
 
+mod coverage;
 mod effects;
 pub(crate) mod flushes;
 mod refusals;
 mod write;
 pub(crate) mod writer;
+
+use std::io::{self, Write as _};
 
 use pontoon_archive_rules::{
     Catalog, Kind, Moment, Object, Period, Plan, Refusal, Target, Timeline, Timelines, Window, time,
@@ -39,7 +42,15 @@ struct Search<'a> {
     /// The timeline to show in results, or `None` if the shard has only one.
     timeline: Option<Timeline>,
     names: Names,
+    totals: &'a mut Totals,
+}
+
+/// What the searches in all shards and timelines have found.
+#[derive(Default)]
+struct Totals {
     is_found: bool,
+    /// Number of writes that `--user` has left out, although they may be those users'.
+    anonymous: u64,
 }
 
 /// Prints the writes that match the filters in `args`, or the restorable ranges if there are no
@@ -56,8 +67,8 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     if let Some(entry) = filter.entry.filter(|entry| entry.shard.is_some()) {
         find(&archives, &entry, "entry")?;
     }
-    let mut is_found = false;
-    let mut end_ms = u64::MAX;
+    let mut totals = Totals::default();
+    let mut periods = Vec::new();
     for archive in archives.iter().filter(|archive| wanted.is_none_or(|shard| shard == archive.shard.id)) {
         let listing = archive.list(filter.start(), |_| true)?;
         listing.corruption(archive).for_each(warn);
@@ -66,29 +77,36 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
             for (timeline, catalog) in timelines.iter() {
                 let timeline = timelines.are_several().then_some(timeline);
                 let period = catalog.period(filter.since, filter.until);
-                is_found |= Search {
+                Search {
                     args,
                     archive,
                     catalog,
                     period,
                     timeline,
                     names: Names::default(),
-                    is_found: false,
+                    totals: &mut totals,
                 }
                 .run()?;
             }
+            let lines = coverage::describe(archive, &timelines, listing.oldest.map(|base| base.last), filter);
+            periods.extend(lines.into_iter().map(|line| archive.about(line)));
         } else {
             list_moments(archive, &timelines)?;
         }
         timelines.gaps().iter().for_each(|gap| warn(archive.about(gap.describe(archive.label))));
-        end_ms = end_ms.min(timelines.newest().map_or(0, |(_, catalog)| catalog.end_ms()));
     }
-    if is_search && !is_found {
+    if is_search && !totals.is_found {
+        warn("no matching requests. For commands called by scripts, see `pontoon history --help`");
+    }
+    if totals.anonymous > 0 {
         warn(format_args!(
-            "no matching requests up to the end of the archive at {}. For commands called by scripts, \
-             see `pontoon history --help`",
-            time(end_ms)
+            "--user has left out {} writes whose user is unknown: search without it to see them",
+            totals.anonymous
         ));
+    }
+    for period in periods {
+        // Only the writes go to stdout, for programs. An error doesn't matter: stderr may be closed.
+        let _ = writeln!(io::stderr(), "{period}");
     }
     Ok(())
 }
@@ -113,8 +131,7 @@ fn list_moments(archive: &Archive, timelines: &Timelines) -> Result<(), Failure>
 }
 
 impl Search<'_> {
-    /// Returns whether any write matches.
-    fn run(mut self) -> Result<bool, Failure> {
+    fn run(mut self) -> Result<(), Failure> {
         if let Some(index) = self.period.ambiguity {
             warn(format_args!(
                 "--since or --until occurred twice, because the cluster clock was set back after entry {}: \
@@ -132,7 +149,7 @@ impl Search<'_> {
                 }
             }
         }
-        Ok(self.is_found)
+        Ok(())
     }
 
     /// Whether the search covers any of the entries from `first` to `last`.
@@ -285,12 +302,14 @@ impl Search<'_> {
             if self.args.filter.has_writer(&writer) {
                 lines += &write.format(&place, &writer, self.args);
                 lines.push('\n');
+            } else if write.is_from_client() && self.args.filter.may_miss_writer(&writer) {
+                self.totals.anonymous += 1;
             }
         }
         if lines.is_empty() {
             return Ok(());
         }
-        self.is_found = true;
+        self.totals.is_found = true;
         progress.suspend(|| write_result(&[lines.as_bytes()]))
     }
 }

@@ -64,6 +64,7 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     let until_ms = cluster.followers.iter().map(|follower| follower.scope.until_ms(&args.filter)).max();
     report::selection(&tracker, since_ms, until_ms.unwrap_or_default());
     if tracker.selected == 0 {
+        check_users(&tracker)?;
         return Err(Failure::new(format_args!(
             "nothing was changed, because no archived write since {} matches the filters and has changed a \
              key: look for the writes with `pontoon history`",
@@ -88,12 +89,25 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     if cluster.stalled().is_some() && !args.force {
         return Err(Failure::new(format_args!("this plan can't be applied, {STALLED}")));
     }
+    check_users(&tracker)?;
     if totals.failed > 0 {
         return Err(Failure::new(
             "some keys could not be undone: fix the errors above and run this again, or repair the keys by hand",
         ));
     }
     totals.advice().map_or(Ok(()), |advice| Err(Failure::with_code(CONFLICTS, advice)))
+}
+
+/// Fails if `--user` may have missed a write.
+fn check_users(tracker: &Tracker) -> Result<(), Failure> {
+    match tracker.anonymous {
+        0 => Ok(()),
+        count => Err(Failure::new(format_args!(
+            "--user can't select {count} writes whose user is unknown, such as direct writes from before \
+             feature level 5, so they are left in place: find them with `pontoon history`, and select or \
+             exclude them with other filters"
+        ))),
+    }
 }
 
 /// Connects to the cluster, and replays its archive up to the present.

@@ -13,11 +13,7 @@ use super::{
     flushes::Flushes,
     write::{Action, Write},
 };
-use crate::{
-    args::FilterArgs,
-    history::writer::{Sender, proposals},
-    restore::not_applied,
-};
+use crate::{args::FilterArgs, history::writer::proposals, restore::not_applied};
 
 /// Applies an entry. Returns those of its writes that have changed a selected key.
 pub(super) fn apply<S: Store>(
@@ -46,11 +42,10 @@ pub(super) fn apply<S: Store>(
             }
         }
         if let Some(position) = step.position.filter(|_| is_flushed || !changed.is_empty())
-            && let Proposal::Server { command, write_id, .. } =
+            && let (Proposal::Server { command, .. }, sender) =
                 &decoded.get_or_insert_with(|| proposals(entry))[position]
         {
-            let sender = Sender::of(command, *write_id);
-            writes.extend(Write::of_request(command, &sender, culprits(command, &changed, is_flushed)));
+            writes.extend(Write::of_request(command, sender, culprits(command, &changed, is_flushed)));
         }
         flushes.advance(filter, &step.changes);
         past.advance(step).map_err(not_applied)?;

@@ -10,7 +10,7 @@ use sha1::{Digest, Sha1};
 use crate::{
     archive::Archive,
     args::{EVICTION_COMMAND, FilterArgs, HistoryArgs, USERS_COMMAND},
-    history::writer::{Sender, Writer, labels, proposals},
+    history::writer::{Sender, Writer, is_from_server, labels, proposals},
 };
 
 /// Limits on the number of keys per line and on the displayed length of each key.
@@ -70,21 +70,31 @@ impl Write {
     /// gets the position of each request.
     pub(super) fn all_of(entry: &Entry, is_wanted: impl Fn(usize) -> bool) -> Vec<Write> {
         let mut writes = Vec::new();
-        for (_, proposal) in proposals(entry).into_iter().enumerate().filter(|(at, _)| is_wanted(*at)) {
+        for (_, (proposal, sender)) in
+            proposals(entry).into_iter().enumerate().filter(|(at, _)| is_wanted(*at))
+        {
             match proposal {
-                Proposal::Server { command, write_id, .. } => {
+                Proposal::Server { command, .. } => {
                     let parts = command.parts().iter().filter(|part| !part.is_read());
                     let actions = parts.map(|part| Action::Command(part.clone(), Vec::new())).collect();
-                    writes.extend(Write::of_request(&command, &Sender::of(&command, write_id), actions));
+                    writes.extend(Write::of_request(&command, &sender, actions));
                 }
-                Proposal::Admin { change: Change::Users { author, change }, .. } => {
-                    let sender = Sender::named(author.map(|author| author.name));
+                Proposal::Admin { change: Change::Users { change, .. }, .. } => {
                     writes.push(Write { action: Action::Users(change), sender, is_undo: false });
                 }
                 _ => {}
             }
         }
         writes
+    }
+
+    /// Whether a client has asked for the write, unlike an expiry or an eviction.
+    pub(super) fn is_from_client(&self) -> bool {
+        match &self.action {
+            Action::Command(command, _) => !is_from_server(command),
+            Action::Users(_) => true,
+            Action::Expiry(..) | Action::Eviction(..) => false,
+        }
     }
 
     /// Whether a requested write passes `--command` and `--database`.

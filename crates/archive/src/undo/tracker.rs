@@ -53,7 +53,7 @@ pub(super) struct Tracker<'a> {
 pub(super) struct Applied<'a> {
     pub(super) archive: &'a Archive,
     pub(super) entry: &'a Entry,
-    pub(super) proposals: &'a [Proposal],
+    pub(super) proposals: &'a [(Proposal, Sender)],
     /// The entries whose writes can be selected.
     pub(super) period: &'a Period,
     pub(super) clocks: &'a Clocks,
@@ -108,12 +108,12 @@ impl Tracker<'_> {
         let past = Arc::new(Mutex::new(past));
         let moment = Moment::of(machine);
         let request_at = |names: &Names, position: usize| match &applied.proposals[position] {
-            Proposal::Server { command, write_id, .. } if !command.is_eviction() => Some(Request {
+            (Proposal::Server { command, .. }, sender) if !command.is_eviction() => Some(Request {
                 applied,
                 moment,
                 place: place(moment.index, position),
                 command,
-                writer: names.writer(&Sender::of(command, *write_id)),
+                writer: names.writer(sender),
                 labels: labels(command).collect(),
                 past: &past,
             }),
@@ -171,9 +171,11 @@ impl Tracker<'_> {
                 keys.push((database, key, usage));
             }
         }
-        let has_changed = !keys.is_empty() || with(Effect::Flush).next().is_some();
-        let is_anonymous = !self.filter.users.is_empty() && request.writer.user.is_none();
-        self.anonymous += u64::from(has_changed && is_anonymous && self.may_match(request));
+        if self.filter.may_miss_writer(&request.writer) && self.may_match(request) {
+            let has_changed = keys.iter().any(|(database, key, _)| self.filter.has_key(*database, key))
+                || with(Effect::Flush).any(|flush| self.filter.has_database(flush.database));
+            self.anonymous += u64::from(has_changed);
+        }
         let matches = self.matches(request);
         let mut has_flushed = false;
         for KeyChange { database, .. } in with(Effect::Flush) {
