@@ -10,7 +10,6 @@ use pontoon_cli_support::{
 };
 use pontoon_kv::{ClockState, Command, Database, Reply, trace::Past};
 use pontoon_migrate::copy::{local, on_key, staging_name};
-use pontoon_resp::ErrorCode;
 
 use super::{ledger::Ledger, record::Image};
 use crate::restore::not_applied;
@@ -18,7 +17,7 @@ use crate::restore::not_applied;
 /// A value of up to this size is restored by one command, which doesn't hold up other clients.
 const DUMP_BYTES_MAX: usize = 64 << 10;
 /// How far a reply may exceed `value-bytes-max`. Pages shrink to fit the first limit, which saves
-/// memory. The others are for a part that can't be divided, such as a stream entry.
+/// memory. The others are for what can't be read in pages, such as a stream's consumers.
 const REPLY_BYTES: [u64; 3] = [4 << 20, 64 << 20, u64::MAX];
 
 /// The clock of each live shard at the start of the run.
@@ -80,7 +79,7 @@ pub(super) fn save(
                 ledger.put_command(id, count - 1, words)
             })?;
         image = failure.map_or(Image::Pages(id, name.clone()), Image::Unreadable);
-        if !matches!(&image, Image::Unreadable(error) if ErrorCode::ReplyTooLarge.begins(error)) {
+        if matches!(image, Image::Pages(..)) {
             break;
         }
     }

@@ -37,7 +37,7 @@ pub(super) fn put(
 ) -> Result<(), Failure> {
     let root = Node::new(text);
     if start == 0 {
-        if text.len() <= PAYLOAD_BYTES_MAX || !root.is_container() || commands.splits_payloads() {
+        if text.len() <= PAYLOAD_BYTES_MAX || !can_append(b"$", root) || commands.splits_payloads() {
             return commands.put(on_key("RESTORE", key, &[b"0", &rdb::json_payload(text)]));
         }
         commands.put(on_key("JSON.SET", key, &[b"$", emptied(root)]))?;
@@ -55,7 +55,7 @@ fn append(commands: &mut dyn Commands, key: &Bytes, path: &[u8], parent: Node) -
     };
     for child in parent.children() {
         let text = child.text();
-        if text.len() > PIECE_BYTES && child.is_container() && path_of(child).len() <= PATH_BYTES_MAX {
+        if text.len() > PIECE_BYTES && can_append(&path_of(child), child) {
             let label = &child.entry[..child.entry.len() - text.len()];
             piece.push(commands, [label, emptied(child)].concat())?;
             piece.write(commands)?;
@@ -68,6 +68,13 @@ fn append(commands: &mut dyn Commands, key: &Bytes, path: &[u8], parent: Node) -
         }
     }
     piece.write(commands)
+}
+
+/// Whether a value is an array or object whose children [`append`] can write with valid paths.
+fn can_append(path: &[u8], parent: Node) -> bool {
+    let is_reachable =
+        |child: Node| path.len() + child.name().len() <= PATH_BYTES_MAX || survives_merge(child);
+    parent.is_container() && path.len() <= PATH_BYTES_MAX && parent.children().all(is_reachable)
 }
 
 fn emptied(container: Node) -> &'static [u8] {

@@ -46,6 +46,10 @@ fn write_large_values(client: &mut Connection) {
     let members = format!("{{{}}}", Vec::from_iter(members).join(","));
     call(client, &["JSON.SET", "object", "$.nested", &format!("[1,{members},[{members}],2]")]);
     call(client, &["JSON.SET", "object", "$.nothing", "null"]);
+    // No path can name these members.
+    let name = "n".repeat(200_000);
+    call(client, &["JSON.SET", "object", "$.long", &format!("{{\"{name}\":null}}")]);
+    call(client, &["JSON.MERGE", "names", "$", &format!("{{\"{name}\":1}}")]);
     for number in 0..120 {
         call(client, &["JSON.SET", "names", &format!("$.n{number}{}", "n".repeat(50_000)), "1"]);
     }
