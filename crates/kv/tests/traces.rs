@@ -22,7 +22,7 @@ fn check(rows: &[(&str, &str)]) {
     for (lines, expected) in rows {
         let call = |line: &str| format!("redis.pcall('{}') ", line.replace(' ', "','"));
         let script = words(&["EVAL", &String::from_iter(lines.split(", ").map(call)), "2", "s", "missing"]);
-        for request in [Command::batch(lines.split(", ").map(command)), script] {
+        for request in [Command::batch(Vec::from_iter(lines.split(", ").map(command))), script] {
             let mut group = Group::new();
             STATE.split(", ").for_each(|line| drop(group.run(line)));
             let session = group.open_server();

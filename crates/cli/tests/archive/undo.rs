@@ -1,6 +1,8 @@
 //! `pontoon undo`, and the writers that `pontoon history` shows.
 
+mod commands;
 mod random;
+mod rules;
 
 use std::{
     collections::BTreeSet,
@@ -88,8 +90,15 @@ fn send_each(client: &mut Connection, numbers: impl Iterator<Item = u32>, reques
 
 /// The keys that a run lists as conflicts, each as `DATABASE KEY`.
 fn conflicts(ended: &Ended) -> BTreeSet<String> {
+    listed(ended, &["conflict"])
+}
+
+/// The keys that a run lists with one of these words, each as `DATABASE KEY`.
+fn listed(ended: &Ended, actions: &[&str]) -> BTreeSet<String> {
     let key = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        ["conflict", "db", database, key, ..] => Some(format!("{database} {}", key.trim_matches('"'))),
+        [action, "db", database, key, ..] if actions.contains(&action) => {
+            Some(format!("{database} {}", key.trim_matches('"')))
+        }
         _ => None,
     };
     ended.stdout.lines().filter_map(key).collect()
@@ -217,7 +226,8 @@ fn expiry_and_eviction_are_nobodys_work_but_no_job_is_repeated() {
 
     let ended = scene.undo(&since, &flags);
     ended.expect(2, &["restored: 2, deleted: 0, expired: 1", "its timer fired", "could repeat jobs"]);
-    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 flipped", "0 jobs", "0 revoked", "2 timer"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 flipped", "0 revoked"]);
+    assert_eq!(Vec::from_iter(listed(&ended, &["consumed"])), ["0 jobs", "2 timer"]);
     assert_eq!([client.ask("GET kept"), bad.ask("GET cached")], [bulk("1"), bulk("1")]);
     assert_eq!(client.ask("EXISTS session revoked"), Reply::Integer(0));
     scene.undo(&since, &[&flags[..], &["--force"]].concat()).expect(0, &["restored: 4", "forced"]);
@@ -237,7 +247,8 @@ fn removals_without_effect_and_pops_by_hand_are_conflicts() {
     ask_all(&mut client, "SREM admins bob, MULTI, HDEL keys a, SET other 1, EXEC, GETDEL token, LPOP idle");
     let ended = scene.undo(&since, &["--proxy", &scene.id_of(&proxy), "--apply"]);
     ended.expect(2, &["restored: 1,"]);
-    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 jobs", "0 keys", "0 token"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 keys", "0 token"]);
+    assert_eq!(Vec::from_iter(listed(&ended, &["consumed"])), ["0 jobs"]);
     assert_eq!([client.ask("EXISTS admins keys token"), client.ask("LLEN idle")], [0, 1].map(Reply::Integer));
 }
 
@@ -256,8 +267,8 @@ fn additions_and_removals_without_effect_are_conflicts_even_inside_a_script() {
         redis.call('HDEL', 'keys', 'a')";
     assert_eq!(client.call(&["EVAL", script, "0"]), Reply::Nil);
     let ended = scene.undo(&since, &["--proxy", &scene.id_of(&proxy), "--apply"]);
-    ended.expect(2, &["deleted: 3,", "added to again"]);
-    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 due", "0 keys", "0 team"]);
+    ended.expect(2, &["deleted: 2,", "written without effect"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 due", "0 junk", "0 keys", "0 team"]);
     assert_eq!([client.ask("SCARD team"), client.ask("SCARD admins")], [2, 1].map(Reply::Integer));
 }
 
@@ -294,7 +305,9 @@ fn a_write_of_thousands_of_keys_is_undone_whole_or_not_at_all_while_other_keys_c
     send_each(&mut client, 0..5000, "SET k# 1");
     let since = scene.now();
     for half in [0..2500, 2500..5000] {
-        client.pipeline(&[words(&half.fold("UNLINK".to_string(), |request, n| format!("{request} k{n}")))]);
+        // A write that did nothing but delete wouldn't tie its keys together.
+        let start = format!("BATCH 2 3 SET mark{} 1 2501 UNLINK", half.start);
+        client.pipeline(&[words(&half.fold(start, |request, n| format!("{request} k{n}")))]);
     }
     ask_all(&mut client, "SET k4999 2");
     let mut undo =

@@ -16,35 +16,45 @@ use nix::sys::signal::Signal;
 use pontoon_resp::Reply;
 use pontoon_swarm::{Rng, for_seeds, setting, short_or_long};
 
-use super::{Scene, ask_all, conflicts, send_each, words};
+use super::{Scene, ask_all, listed, send_each, words};
 use crate::support::{Cluster, Connection, Process, proxy::Proxy};
 
 /// A database and a key's number.
 type Key = (u64, u64);
 
-/// Runs each argument as a command. An error or a nil becomes 0, and any other reply 1.
+/// Runs each argument as a command. An error becomes -1, a nil 0, and any other reply 1.
 const SCRIPT: &str = "local results = {} for i, line in ipairs(ARGV) do local words = {} \
     for word in line:gmatch('%S+') do words[#words + 1] = word end \
     local reply = redis.pcall(unpack(words)) \
-    results[i] = (reply and not (type(reply) == 'table' and reply.err)) and 1 or 0 end return results";
+    results[i] = type(reply) == 'table' and reply.err and -1 or reply and 1 or 0 end return results";
 
-const CONSUMERS: [&str; 4] = ["LPOP", "SPOP", "ZPOPMIN", "XREADGROUP"];
-
-/// Commands that count even if they change nothing, with the type that they need.
-const ADDITIONS: [(&str, &str); 4] =
-    [("SADD", "set"), ("ZADD", "zset"), ("SETBIT", "string"), ("BF.INSERT", "MBbloom")];
-const REMOVALS: [(&str, &str); 4] = [("DEL", ""), ("HDEL", "hash"), ("SREM", "set"), ("ZREM", "zset")];
+const POPS: [&str; 4] = ["LPOP", "SPOP", "ZPOPMIN", "XREADGROUP"];
+/// The other commands that hand out what they remove. `GET` and `HGETALL` precede a `DEL`.
+const TAKERS: [&str; 4] = ["LTRIM", "ZREMRANGEBYRANK", "GET", "HGETALL"];
 
 /// A key that the bad proxy has changed.
+#[derive(Default)]
 struct Damaged {
     before: String,
     group: usize,
     is_contested: bool,
+    is_consumed: bool,
+    is_counter: bool,
+    /// Whether its data may have moved to another key.
+    is_source: bool,
+}
+
+/// The flags of the undo.
+struct Flags {
+    allows_repeats: bool,
+    /// The last digit of the keys to skip.
+    skipped: Option<u64>,
 }
 
 struct Model {
     reader: Connection,
     keys: Vec<Key>,
+    flags: Flags,
     damaged: BTreeMap<Key, Damaged>,
     groups: usize,
 }
@@ -69,8 +79,14 @@ fn run(seed: u64) {
     let count = rng.within((16, 48));
     let keys: Vec<Key> =
         (0..2).flat_map(|database| (0..count).map(move |number| (database, number))).collect();
-    let mut model =
-        Model { reader: proxies[0].connect(), keys: keys.clone(), damaged: BTreeMap::new(), groups: 0 };
+    let flags = Flags { allows_repeats: rng.one_in(3), skipped: rng.one_in(2).then(|| rng.below(10)) };
+    let mut model = Model {
+        reader: proxies[0].connect(),
+        keys: keys.clone(),
+        flags,
+        damaged: BTreeMap::new(),
+        groups: 0,
+    };
     for key in &keys {
         if !rng.one_in(5) {
             Request { database: key.0, commands: grow(rng, *key) }.send(rng, &mut good);
@@ -90,7 +106,9 @@ fn run(seed: u64) {
     }
     let left: BTreeMap<Key, String> = keys.iter().map(|key| (*key, model.value(*key))).collect();
 
-    let flags = ["--proxy", &bad_id, "--apply"];
+    let skip = model.flags.skipped.map(|digit| format!("--skip=*{digit}"));
+    let mut flags = vec!["--proxy", &bad_id, "--apply"];
+    flags.extend(skip.as_deref().into_iter().chain(model.flags.allows_repeats.then_some("--allow-repeats")));
     let raced: Vec<Key> = keys.iter().copied().filter(|_| rng.one_in(12)).collect();
     let mut first = Process::spawn(scene.command(&since, &flags).stdout(Stdio::piped()));
     // It prints its selection just before it begins to change keys.
@@ -118,7 +136,7 @@ fn run(seed: u64) {
     for left in fs::read_dir(scene.cluster.path("")).unwrap().flatten().filter(is_replay) {
         assert_eq!(fs::read_dir(left.path()).unwrap().count(), 0, "a killed run's data remains");
     }
-    let listed = conflicts(&ended);
+    let listed = listed(&ended, &["conflict", "consumed", "counter"]);
     ended.expect(if listed.is_empty() { 0 } else { 2 }, &["failed: 0"]);
     let groups_of = |is_chosen: &dyn Fn(&Key, &Damaged) -> bool| -> BTreeSet<usize> {
         model
@@ -128,7 +146,7 @@ fn run(seed: u64) {
             .map(|(_, one)| one.group)
             .collect()
     };
-    let contested = groups_of(&|_, damaged| damaged.is_contested);
+    let contested = groups_of(&|key, damaged| model.flags.leaves_alone(*key, damaged));
     let uncertain = groups_of(&|key, _| raced.contains(key));
     // Whether the keys of a group in one database were restored.
     let mut decisions = BTreeMap::new();
@@ -139,6 +157,9 @@ fn run(seed: u64) {
         match model.damaged.get(&key) {
             _ if raced.contains(&key) => assert!(found.contains(marks[&key]), "overwritten: {context}"),
             None => assert!(found == left[&key] && !is_listed, "unrelated: {context}"),
+            Some(_) if model.flags.skips(key) => {
+                assert!(found == left[&key] && !is_listed, "skipped: {context}")
+            }
             Some(Damaged { group, .. }) if contested.contains(group) => {
                 assert!(found == left[&key] && is_listed, "contested: {context}");
             }
@@ -226,13 +247,13 @@ impl Request {
             let [key, other] = [(database, pair[0]), (database, pair[1])];
             let name = format!("k{}", key.1);
             let on_key = |command: String| vec![(command, vec![key])];
-            commands.extend(match (rng.below(16), key.1 % 9) {
+            commands.extend(match (rng.below(22), key.1 % 9) {
                 (0, _) => on_key(format!("SET {name} {}", rng.next())),
                 (1 | 2, _) => on_key(format!("DEL {name}")),
                 (3, _) => on_key(format!("PEXPIREAT {name} {}", 9_000_000_000_000 + rng.below(1000))),
                 (4, _) => vec![(format!("RENAME {name} k{}", other.1), vec![key, other])],
                 (5, _) => vec![(format!("MOVE {name} {}", 1 - database), vec![key, (1 - database, key.1)])],
-                (6 | 7, kind @ 2..=4) => on_key(format!("{} {name}", CONSUMERS[kind as usize - 2])),
+                (6 | 7, kind @ 2..=4) => on_key(format!("{} {name}", POPS[kind as usize - 2])),
                 (6 | 7, 5) => {
                     [format!("XADD {name} * a b"), format!("XREADGROUP GROUP g c STREAMS {name} >")]
                         .map(on_key)
@@ -243,14 +264,30 @@ impl Request {
                 (8..11, 4) => on_key(format!("ZADD {name} 0 present")),
                 (11..14, 3) => on_key(format!("SREM {name} missing")),
                 (11..14, 4) => on_key(format!("ZREM {name} missing")),
+                (14, _) => vec![(format!("DEL {name} k{}", other.1), vec![key, other])],
+                (15, _) => on_key(format!("SETNX {name} {}", rng.next())),
+                (16..19, 0) => [format!("GET {name}"), format!("DEL {name}")].map(on_key).concat(),
+                (16, 1) => [format!("HGETALL {name}"), format!("DEL {name}")].map(on_key).concat(),
+                (16 | 17, 2) => on_key(format!("LTRIM {name} 1 -1")),
+                (16 | 17, 4) => on_key(format!("ZREMRANGEBYRANK {name} 1 1")),
+                (17..20, 1) => on_key(format!("HINCRBY {name} counter {}", rng.within((1, 2)))),
+                (19, _) => {
+                    let counter = (database, if key.1 == 1 { 10 } else { 1 });
+                    let raise = (format!("HINCRBY k{} counter 1", counter.1), vec![counter]);
+                    return Request {
+                        database,
+                        commands: [vec![raise], Request::set(key).commands].concat(),
+                    };
+                }
                 _ => grow(rng, key),
             });
         }
         Request { database, commands }
     }
 
-    /// Sends the commands as one request, and returns whether each has succeeded.
-    fn send(&self, rng: &mut Rng, client: &mut Connection) -> Vec<bool> {
+    /// Sends the commands as one request, and returns whether each has found anything, or `None` if it
+    /// has failed.
+    fn send(&self, rng: &mut Rng, client: &mut Connection) -> Vec<Option<bool>> {
         ask_all(client, &format!("SELECT {}", self.database));
         let lines: Vec<&str> = self.commands.iter().map(|(line, _)| &**line).collect();
         let is_script = rng.one_in(3);
@@ -264,16 +301,35 @@ impl Request {
             }
         };
         let Reply::Array(replies) = reply else { panic!("{reply:?}") };
-        replies
-            .iter()
-            .map(|reply| !matches!(reply, Reply::Error(_) | Reply::Nil | Reply::Integer(0)))
-            .collect()
+        let result = |reply: &Reply| match reply {
+            Reply::Error(_) => None,
+            Reply::Integer(-1) if is_script => None,
+            reply => Some(!matches!(reply, Reply::Nil | Reply::Integer(0))),
+        };
+        replies.iter().map(result).collect()
+    }
+}
+
+impl Flags {
+    fn skips(&self, key: Key) -> bool {
+        self.skipped == Some(key.1 % 10)
+    }
+
+    fn leaves_alone(&self, key: Key, damaged: &Damaged) -> bool {
+        let may_repeat = damaged.is_consumed || damaged.is_counter;
+        self.skips(key) || damaged.is_contested || may_repeat && !self.allows_repeats
+    }
+
+    /// Whether a key is left alone without holding back any other.
+    fn detaches(&self, key: Key, damaged: &Damaged) -> bool {
+        let is_loose = self.skips(key) || damaged.is_counter && !damaged.is_consumed;
+        is_loose && !damaged.is_source && self.leaves_alone(key, damaged)
     }
 }
 
 impl Model {
     /// Has `send` execute a request, and notes what that has changed.
-    fn execute(&mut self, request: &Request, is_bad: bool, send: impl FnOnce() -> Vec<bool>) {
+    fn execute(&mut self, request: &Request, is_bad: bool, send: impl FnOnce() -> Vec<Option<bool>>) {
         let is_flush = request.commands[0].0 == "FLUSHDB";
         let named: BTreeSet<Key> = match is_flush {
             true => self.keys.iter().copied().filter(|key| key.0 == request.database).collect(),
@@ -281,37 +337,54 @@ impl Model {
         };
         let before: Vec<_> = named.iter().map(|key| (*key, self.value(*key), self.revision(*key))).collect();
         let results = send();
-        let has = |key: Key, is_wanted: &dyn Fn(&str, bool) -> bool| {
-            let mut commands = request.commands.iter().zip(&results);
-            commands.any(|((line, keys), result)| keys.contains(&key) && is_wanted(line, *result))
+        // The name, the line, the first key and the result of each of a key's successful commands.
+        let commands_of = |key: Key| {
+            let own = request.commands.iter().zip(&results).filter(move |((_, keys), _)| keys.contains(&key));
+            own.filter_map(|((line, keys), result)| {
+                Some((line.split(' ').next()?, line, keys[0], (*result)?))
+            })
         };
-        self.groups += 1;
+        let mut changed = Vec::new();
         for (key, value, revision) in before {
             let is_changed = self.revision(key) != revision;
-            if !is_bad {
-                if let Some(damaged) = self.damaged.get_mut(&key) {
-                    let has_any = |commands: &[(&str, &str)]| {
-                        commands.iter().any(|(name, kind)| {
-                            has(key, &|line, _| line.starts_with(name))
-                                && (value.is_empty() || value.starts_with(kind))
-                        })
-                    };
-                    let is_revoked = has_any(&REMOVALS) && !damaged.before.is_empty();
-                    damaged.is_contested |= is_changed || is_flush || is_revoked || has_any(&ADDITIONS);
-                }
-            } else if is_changed {
-                self.groups += usize::from(is_flush);
-                let group = self.groups;
-                let damaged =
-                    self.damaged.entry(key).or_insert(Damaged { before: value, group, is_contested: false });
+            if is_bad && is_changed {
+                changed.push((key, value));
+            } else if !is_bad && let Some(damaged) = self.damaged.get_mut(&key) {
+                let counts =
+                    |name: &str| !POPS.contains(&name) && !["SETNX", "GET", "HGETALL"].contains(&name);
                 damaged.is_contested |=
-                    has(key, &|line, result| result && CONSUMERS.iter().any(|name| line.starts_with(name)));
-                let old = damaged.group;
-                self.damaged
-                    .values_mut()
-                    .filter(|other| other.group == old)
-                    .for_each(|other| other.group = group);
+                    is_changed || is_flush || commands_of(key).any(|(name, ..)| counts(name));
             }
+        }
+        let has_created = changed.iter().any(|(_, value)| value.is_empty());
+        let only_deletes = changed.iter().all(|(key, _)| commands_of(*key).all(|(name, ..)| name == "DEL"));
+        for (key, before) in changed.iter().cloned() {
+            self.groups += 1;
+            let damaged = self.damaged.entry(key).or_insert(Damaged {
+                before,
+                group: self.groups,
+                ..Damaged::default()
+            });
+            for (name, line, first, has_found) in commands_of(key) {
+                let consumes = POPS.contains(&name) && has_found || TAKERS.contains(&name);
+                damaged.is_consumed |= consumes;
+                damaged.is_counter |= line.ends_with(" counter 1");
+                damaged.is_source |=
+                    consumes && has_created || ["RENAME", "MOVE"].contains(&name) && first == key;
+            }
+        }
+        let mut tied = BTreeSet::new();
+        for (key, damaged) in &mut self.damaged {
+            if self.flags.detaches(*key, damaged) {
+                self.groups += 1;
+                damaged.group = self.groups;
+            } else if !only_deletes && changed.iter().any(|(one, _)| one == key) {
+                tied.insert(damaged.group);
+            }
+        }
+        self.groups += 1;
+        for damaged in self.damaged.values_mut().filter(|damaged| tied.contains(&damaged.group)) {
+            damaged.group = self.groups;
         }
     }
 
