@@ -162,7 +162,8 @@ A key is left alone if anyone else has sent a write for it since, even one that 
 selected write may have handed out a job or an id from it. Keys that one write changed are restored together \
 or not at all, apart from counters, skipped keys and plain deletions.
 
-Keep the archiver running. The log is replayed in TMPDIR, which needs enough space for the data set. If \
+Keep the archiver running: --apply checks the log afterward, and without a live archive it changes nothing \
+unless you add --force. The log is replayed in TMPDIR, which needs enough space for the data set. If \
 the command is interrupted, repeat it with the --since and --until that it has printed.
 
 Examples:

@@ -109,7 +109,10 @@ fn run(seed: u64) {
     let skip = model.flags.skipped.map(|digit| format!("--skip=*{digit}"));
     let mut flags = vec!["--proxy", &bad_id, "--apply"];
     flags.extend(skip.as_deref().into_iter().chain(model.flags.allows_repeats.then_some("--allow-repeats")));
-    let raced: Vec<Key> = keys.iter().copied().filter(|_| rng.one_in(12)).collect();
+    let raced: Vec<Key> = keys.iter().copied().filter(|_| rng.one_in(8)).collect();
+    // Only a second write can keep a wrong restore from being taken back.
+    let raced_groups = Vec::from_iter(raced.iter().filter_map(|key| Some(model.damaged.get(key)?.group)));
+    let may_fail = |group: &usize| raced_groups.iter().filter(|raced| *raced == group).count() > 1;
     let mut first = Process::spawn(scene.command(&since, &flags).stdout(Stdio::piped()));
     // It prints its selection just before it begins to change keys.
     let mut output = BufReader::new(first.take_stdout()).lines();
@@ -126,7 +129,8 @@ fn run(seed: u64) {
             first.signal(Signal::SIGKILL);
         }
         let code = first.wait().code();
-        assert!(is_killed || matches!(code, Some(0 | 2)), "{code:?}");
+        let has_failed = code == Some(1) && raced_groups.iter().any(may_fail);
+        assert!(is_killed || has_failed || matches!(code, Some(0 | 2)), "{code:?}");
         let ended = scene.undo(&since, &flags);
         (racer.join().unwrap(), ended)
     });
@@ -136,8 +140,14 @@ fn run(seed: u64) {
     for left in fs::read_dir(scene.cluster.path("")).unwrap().flatten().filter(is_replay) {
         assert_eq!(fs::read_dir(left.path()).unwrap().count(), 0, "a killed run's data remains");
     }
-    let listed = listed(&ended, &["conflict", "consumed", "counter"]);
-    ended.expect(if listed.is_empty() { 0 } else { 2 }, &["failed: 0"]);
+    let failed = listed(&ended, &["failed"]);
+    let listed = listed(&ended, &["conflict", "consumed", "counter", "failed"]);
+    let code = match (failed.len(), listed.len()) {
+        (1.., _) => 1,
+        (0, 1..) => 2,
+        (0, 0) => 0,
+    };
+    ended.expect(code, &[&format!("failed: {}", failed.len())]);
     let groups_of = |is_chosen: &dyn Fn(&Key, &Damaged) -> bool| -> BTreeSet<usize> {
         model
             .damaged
@@ -152,10 +162,19 @@ fn run(seed: u64) {
     let mut decisions = BTreeMap::new();
     for key in keys {
         let found = model.value(key);
-        let is_listed = listed.contains(&format!("{} k{}", key.0, key.1));
+        let name = format!("{} k{}", key.0, key.1);
+        let is_listed = listed.contains(&name);
         let context = format!("{key:?} is {found:.300}\n{}", ended.text());
         match model.damaged.get(&key) {
-            _ if raced.contains(&key) => assert!(found.contains(marks[&key]), "overwritten: {context}"),
+            damaged if failed.contains(&name) => {
+                assert!(damaged.is_some_and(|damaged| may_fail(&damaged.group)), "failed: {context}");
+                let is_kept = marks.get(&key).copied().flatten().is_none_or(|mark| found.contains(mark));
+                assert!(is_kept, "overwritten: {context}");
+            }
+            _ if raced.contains(&key) => {
+                let is_kept = marks[&key].map_or(found.is_empty(), |mark| found.contains(mark));
+                assert!(is_kept, "overwritten: {context}");
+            }
             None => assert!(found == left[&key] && !is_listed, "unrelated: {context}"),
             Some(_) if model.flags.skips(key) => {
                 assert!(found == left[&key] && !is_listed, "skipped: {context}")
@@ -184,20 +203,26 @@ fn kill_leader(cluster: &mut Cluster) {
     cluster.restart(leader);
 }
 
-/// Writes each key once, among deletions of other keys. Returns what each value must then contain.
-fn race(mut rng: Rng, client: &mut Connection, keys: &[Key]) -> BTreeMap<Key, &'static str> {
+/// Writes each key once, among deletions of other keys. Returns what each value must then contain,
+/// or `None` if the key was deleted.
+fn race(mut rng: Rng, client: &mut Connection, keys: &[Key]) -> BTreeMap<Key, Option<&'static str>> {
     let mut write = |&(database, number): &Key| {
         thread::sleep(Duration::from_millis(rng.below(30)));
         ask_all(client, &format!("SELECT {database}"));
         for request in ["SET job# 1", "DEL job#"] {
             send_each(client, 0..rng.below(50) as u32, request);
         }
+        // If the key is missing, only the log shows this.
+        if rng.one_in(2) {
+            ask_all(client, &format!("DEL k{number}"));
+            return None;
+        }
         // A new group doesn't change a stream's revision.
         if client.ask(&format!("XGROUP CREATE k{number} racing-group 0")) == Reply::Ok {
-            return "racing-group";
+            return Some("racing-group");
         }
         ask_all(client, &format!("SET k{number} racing-value"));
-        "racing-value"
+        Some("racing-value")
     };
     keys.iter().map(|key| (*key, write(key))).collect()
 }
