@@ -20,6 +20,7 @@ mod rules;
 mod scope;
 mod summary;
 mod swap;
+mod tail;
 mod tracker;
 
 use pontoon_archive_rules::time;
@@ -37,6 +38,7 @@ use self::{
     ledger::Ledger,
     round::{ROUNDS_MAX, Round, Task},
     scope::Scope,
+    tail::{State, Tail},
     tracker::Tracker,
 };
 use crate::{
@@ -115,10 +117,11 @@ fn replay(args: &UndoArgs, group: GroupId, tracker: &mut Tracker) -> Result<Clus
     let mut target = Target::connect(&args.client)?;
     let archives = open(args, &mut target, group)?;
     let scopes = locate(args, &mut target, &archives)?;
-    let clocks = Clocks(target.shards().cloned().zip(scopes.iter().map(Scope::clock)).collect());
+    let clocks =
+        Clocks(target.shards().cloned().zip(scopes.iter().map(|(scope, _)| scope.clock())).collect());
     let mut followers: Vec<Follower> = Vec::new();
     // A parent has a lower id than its children, so each key's writes are replayed in order.
-    for (archive, scope) in archives.into_iter().zip(scopes) {
+    for (archive, (scope, tail)) in archives.into_iter().zip(scopes) {
         let first = archive.shard.id.0;
         if followers.iter().any(|earlier| earlier.machine().members().slots.contains(first)) {
             return Err(Failure::new(archive.about(
@@ -126,11 +129,14 @@ fn replay(args: &UndoArgs, group: GroupId, tracker: &mut Tracker) -> Result<Clus
                  archiver catch up",
             )));
         }
-        followers.push(Follower::start(archive, scope, clocks.clone(), tracker)?);
+        followers.push(Follower::start(archive, scope, tail, clocks.clone(), tracker)?);
     }
     let mut cluster = Cluster { target, followers };
     // The replay may have taken minutes, in which the archiver may have stopped.
-    if args.apply { cluster.catch_up(args, tracker) } else { cluster.follow(args, tracker) }?;
+    if args.apply {
+        cluster.await_archive()?;
+    }
+    cluster.follow(tracker)?;
     match cluster.stalled() {
         Some(follower) if args.apply && !args.force => Err(refuse_stalled(&follower.archive)),
         _ => Ok(cluster),
@@ -138,14 +144,18 @@ fn replay(args: &UndoArgs, group: GroupId, tracker: &mut Tracker) -> Result<Clus
 }
 
 /// Waits for each shard's archive to reach the present, and turns the times into log positions.
-fn locate(args: &UndoArgs, target: &mut Target, archives: &[Archive]) -> Result<Vec<Scope>, Failure> {
+/// Before that, the archive may lack `--since` itself, or a correction of the clock.
+fn locate(args: &UndoArgs, target: &mut Target, archives: &[Archive]) -> Result<Vec<(Scope, Tail)>, Failure> {
     let mut started = Vec::new();
     for (shard, archive) in archives.iter().enumerate() {
-        started.push((archive, Scope::new(archive, &args.filter)?, target.execute_on(shard, &[])?.0));
+        let end = Scope::new(archive, &args.filter, None)?.end();
+        started.push((archive, Tail::new(end, target.execute_on(shard, &[])?.0, args.wait.0)));
     }
     let mut scopes = Vec::new();
-    for (archive, scope, barrier) in started {
-        let scope = scope.extend(archive, &args.filter, barrier, args.wait.0)?;
+    for (archive, mut tail) in started {
+        tail.wait(archive)?;
+        let present = if let State::Reached(present) = tail.state { Some(present) } else { None };
+        let scope = Scope::new(archive, &args.filter, present)?;
         if scope.present.is_none() {
             warn(
                 archive.about(format_args!("{}: is the archiver running?", describe_end(scope.plan.end_ms))),
@@ -154,7 +164,7 @@ fn locate(args: &UndoArgs, target: &mut Target, archives: &[Archive]) -> Result<
                 return Err(refuse_stalled(archive));
             }
         }
-        scopes.push(scope);
+        scopes.push((scope, tail));
     }
     Ok(scopes)
 }
@@ -213,7 +223,7 @@ fn decide(
     for _ in 0..ROUNDS_MAX {
         let has_open = Round::new(args, cluster, Task::Restore(tracker)).run()?;
         if has_open || args.apply {
-            cluster.catch_up(args, tracker)?;
+            cluster.catch_up(tracker)?;
             cluster.check(args)?;
         }
         if !has_open || cluster.stalled().is_some() && !args.force {

@@ -71,7 +71,7 @@ pub(super) fn take_back(
         wrong.iter().try_for_each(|wrong| wrong.invert(&mut tracker.ledger, &mut inverse))?;
         let has_open = Round::new(args, cluster, Task::TakeBack(&mut inverse)).run()?;
         cluster.discard_staged(&mut inverse)?;
-        cluster.catch_up(args, tracker)?;
+        cluster.catch_up(tracker)?;
         cluster.check(args)?;
         if !has_open {
             break;

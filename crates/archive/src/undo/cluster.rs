@@ -8,10 +8,11 @@ use pontoon_kv::{ClusterMode, Command, Database, Reply, Slot, ValueType, trace};
 use pontoon_migrate::copy::{Target, Words, on_key};
 
 use super::{
-    follower::{Follower, State},
+    follower::Follower,
     ledger::{Cursor, Ledger},
     record::Record,
     swap::{Version, read_digest},
+    tail::State,
     tracker::Tracker,
 };
 use crate::{args::UndoArgs, restore::not_applied};
@@ -38,21 +39,30 @@ pub(super) struct Live {
 
 impl Cluster {
     /// Replays every write that the cluster has acknowledged, unless the archive stalls.
-    pub(super) fn catch_up(&mut self, args: &UndoArgs, tracker: &mut Tracker) -> Result<(), Failure> {
-        self.set_barriers(|state| state != State::Stalled)?;
-        self.followers.iter_mut().try_for_each(|follower| follower.catch_up(args.wait.0, tracker))
+    pub(super) fn catch_up(&mut self, tracker: &mut Tracker) -> Result<(), Failure> {
+        self.await_archive()?;
+        self.followers.iter_mut().try_for_each(|follower| follower.catch_up(tracker))
     }
 
-    /// Replays what has been archived by now, and notices if the archive has stalled.
-    pub(super) fn follow(&mut self, args: &UndoArgs, tracker: &mut Tracker) -> Result<(), Failure> {
-        self.followers.iter_mut().try_for_each(|follower| follower.poll(args.wait.0, tracker))?;
-        self.set_barriers(|state| state == State::Reached)
+    /// Waits until the archive has every write that the cluster has acknowledged, or has stalled.
+    pub(super) fn await_archive(&mut self) -> Result<(), Failure> {
+        self.set_barriers(|state| state != State::Stalled)?;
+        self.followers.iter_mut().try_for_each(|follower| follower.tail.wait(&follower.archive))
+    }
+
+    /// Replays some of what has been archived by now, and notices if the archive has stalled.
+    pub(super) fn follow(&mut self, tracker: &mut Tracker) -> Result<(), Failure> {
+        for follower in &mut self.followers {
+            follower.tail.search(&follower.archive)?;
+            follower.follow(tracker)?;
+        }
+        self.set_barriers(|state| matches!(state, State::Reached(_)))
     }
 
     fn set_barriers(&mut self, needs_one: impl Fn(State) -> bool) -> Result<(), Failure> {
         for (shard, follower) in self.followers.iter_mut().enumerate() {
-            if needs_one(follower.state) {
-                follower.state = State::Awaiting(self.target.execute_on(shard, &[])?.0, Instant::now());
+            if needs_one(follower.tail.state) {
+                follower.tail.state = State::Awaiting(self.target.execute_on(shard, &[])?.0, Instant::now());
             }
         }
         Ok(())
@@ -60,7 +70,7 @@ impl Cluster {
 
     /// Returns the first shard whose archive has stalled.
     pub(super) fn stalled(&self) -> Option<&Follower> {
-        self.followers.iter().find(|follower| follower.state == State::Stalled)
+        self.followers.iter().find(|follower| follower.tail.state == State::Stalled)
     }
 
     /// Fails if it isn't safe to change more keys, or to trust those that have been changed.

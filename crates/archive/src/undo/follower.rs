@@ -2,14 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use pontoon_archive_rules::{Moment, Period, Plan};
+use pontoon_archive_rules::{Moment, Object, Period, Plan};
 use pontoon_cli_support::terminal::failure::Failure;
-use pontoon_kv::{Entry, Machine, SessionId};
+use pontoon_kv::{Entry, Machine};
 use pontoon_storage::{StateStore, new_cluster::Restoring};
 
 use super::{
     image::Clocks,
-    scope::{Scope, closes, continuation, wait},
+    scope::Scope,
+    tail::{Continuation, Tail},
     tracker::{Applied, Tracker},
 };
 use crate::{
@@ -18,23 +19,17 @@ use crate::{
     restore::{OnCorruption, TemporaryDirectory, load_base, not_applied, replay, temporary_directory},
 };
 
+/// A cluster can write faster than the replay, and then each pause to catch up would take longer
+/// than the one before.
+const FOLLOW_TIME_MAX: Duration = Duration::from_secs(2);
+
 pub(super) struct Follower {
     pub(super) archive: Archive,
     pub(super) scope: Scope,
     clocks: Clocks,
     restoring: Restoring,
-    pub(super) state: State,
+    pub(super) tail: Tail,
     _directory: TemporaryDirectory,
-}
-
-/// How a replay relates to the latest [barrier](closes).
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum State {
-    Reached,
-    /// The barrier was set at this time.
-    Awaiting(SessionId, Instant),
-    /// The archive has failed to reach the barrier in time.
-    Stalled,
 }
 
 impl Follower {
@@ -42,6 +37,7 @@ impl Follower {
     pub(super) fn start(
         archive: Archive,
         scope: Scope,
+        tail: Tail,
         clocks: Clocks,
         tracker: &mut Tracker,
     ) -> Result<Follower, Failure> {
@@ -49,7 +45,7 @@ impl Follower {
         let plan = scope.plan.clone();
         let mut follower = Follower {
             restoring: load_base(&archive, &plan.base, directory.path())?,
-            state: if scope.present.is_some() { State::Reached } else { State::Stalled },
+            tail,
             archive,
             scope,
             clocks,
@@ -68,39 +64,34 @@ impl Follower {
         Moment::of(self.machine())
     }
 
-    /// Replays the log up to the barrier, unless the archive stalls.
-    pub(super) fn catch_up(&mut self, patience: Duration, tracker: &mut Tracker) -> Result<(), Failure> {
-        wait(Duration::MAX, || {
-            self.poll(patience, tracker)?;
-            Ok(!matches!(self.state, State::Awaiting(..)))
-        })
+    /// Replays all segments that have been added to the archive.
+    pub(super) fn catch_up(&mut self, tracker: &mut Tracker) -> Result<(), Failure> {
+        let continuation = Continuation::list(&self.archive, &self.position())?;
+        let Some(last) = continuation.ends(self.moment()).last() else { return Ok(()) };
+        self.replay(&continuation.plan(&self.archive, &self.position(), last)?, tracker)
     }
 
-    /// Replays the segments that have been added to the archive. It has stalled if it still lacks
-    /// a barrier that is older than `patience`.
-    pub(super) fn poll(&mut self, patience: Duration, tracker: &mut Tracker) -> Result<(), Failure> {
-        let is_overdue = matches!(self.state, State::Awaiting(_, since) if since.elapsed() >= patience);
-        if let Some(plan) = continuation(&self.archive, self.scope.plan.base, self.moment())? {
-            self.replay(&plan, tracker)?;
-        }
-        if is_overdue && self.state != State::Reached {
-            self.state = State::Stalled;
+    /// Like [`Follower::catch_up`], but starts no more segments after [`FOLLOW_TIME_MAX`].
+    pub(super) fn follow(&mut self, tracker: &mut Tracker) -> Result<(), Failure> {
+        let continuation = Continuation::list(&self.archive, &self.position())?;
+        let start = Instant::now();
+        for last in continuation.ends(self.moment()).take_while(|_| start.elapsed() < FOLLOW_TIME_MAX) {
+            self.replay(&continuation.plan(&self.archive, &self.position(), last)?, tracker)?;
         }
         Ok(())
     }
 
+    fn position(&self) -> Object {
+        Object { last: self.moment(), ..self.scope.plan.base }
+    }
+
     fn replay(&mut self, plan: &Plan, tracker: &mut Tracker) -> Result<(), Failure> {
-        let Follower { archive, scope, clocks, restoring, state, .. } = self;
+        let Follower { archive, scope, clocks, restoring, .. } = self;
         replay(archive, plan, OnCorruption::Warn, &mut restoring.machine, |machine, _, entries, progress| {
             for entry in skip(machine, entries, &scope.period)? {
                 let proposals = &proposals(entry);
                 let period = &scope.period;
                 tracker.apply(machine, &Applied { archive, entry, proposals, period, clocks, progress })?;
-            }
-            if let State::Awaiting(barrier, _) = *state
-                && entries.iter().any(|entry| closes(entry, barrier))
-            {
-                *state = State::Reached;
             }
             Ok(())
         })

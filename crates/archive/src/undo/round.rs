@@ -127,7 +127,7 @@ impl<'a, 't> Round<'a, 't> {
             if let Task::Restore(tracker) = &mut self.task
                 && polled.elapsed() >= POLL_INTERVAL
             {
-                self.cluster.follow(self.args, tracker)?;
+                self.cluster.follow(tracker)?;
                 self.cluster.check(self.args)?;
                 polled = Instant::now();
             }
