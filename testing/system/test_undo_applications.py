@@ -26,7 +26,7 @@ class Instance:
         cluster.spawn(f"{name}-proxy", [cluster.binary, "proxy", "--servers", cluster.addresses(), "--listen", f"127.0.0.1:{port}"])
         eventually(lambda: Connection(port).call("DEL", "probe"))
         proxies = lambda: json.loads(cluster.call(1, "PONTOON", "STATUS"))["proxies"]
-        self.id = wait_for("the proxy's id", lambda: next((proxy["id"] for proxy in proxies() if proxy["name"].endswith(f":{port}")), None))
+        self.id = wait_for("the proxy's id", lambda: next((proxy.get("id") for proxy in proxies() if proxy["name"].endswith(f":{port}")), None))
 
         def start(tool, script):
             command = client_command(tool, script, port, shop.journal)
