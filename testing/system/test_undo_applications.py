@@ -3,16 +3,18 @@
 Jobs record their runs in a file, which no undo can take back.
 """
 
+import collections
 import datetime
 import itertools
 import json
+import re
 import subprocess
 
 import pytest
 
 from cluster import Connection, client_command, eventually, progress, run, wait_for
 
-pytestmark = [pytest.mark.in_memory, pytest.mark.tools("python-applications", "node-applications")]
+pytestmark = [pytest.mark.nightly, pytest.mark.in_memory, pytest.mark.tools("python-applications", "node-applications")]
 
 JOBS, SESSIONS = 10, 10
 CONFLICTS = 2
@@ -143,15 +145,19 @@ def test_undoing_a_mass_deletion_needs_no_flag_while_workers_poll(cluster, comma
     since, operator = shop.now(), Connection(bad.port)
     operator.call(command, *(operator.call("KEYS", "*") if command == "del" else []))
     assert good.queues("backlog", "shared") == [0, 0] and good.django("cart", sessions[0]) is None
-    deleted = shop.now()
 
-    def polls(key):
-        flags = ["--since", deleted, "--proxy", good.id, "--command", "eval,evalsha"]
-        return run(cluster.binary, "history", shop.archive, *flags, stderr=subprocess.DEVNULL).count(f'"{key}"')
+    def have_polled():
+        """Whether Huey's scheduler, BullMQ's workers and their check for stalled jobs have each run their script again."""
+        found = run(cluster.binary, "history", shop.archive, "--since", since, "--json", stderr=subprocess.DEVNULL)
+        later = itertools.dropwhile(lambda write: write["command"] != command.upper(), map(json.loads, found.splitlines()))
+        scripts = collections.Counter(write["script"] for write in later if write["script"])
+        return sum(runs >= 3 for runs in scripts.values()) >= 3
 
-    wait_for("polls of the empty queues", lambda: all(polls(key) >= 2 for key in ["huey.schedule.shared", "bull:shared:wait", "bull:shared:stalled"]))
+    wait_for("polls of the empty queues", have_polled)
     code, output = shop.undo(since, "--command", command)
-    assert code == 0, output
+    # BullMQ's check for stalled jobs is no mere poll: it sets two keys and trims a third.
+    left_alone = set(re.findall(r'^\w+ +db 0  "(.*?)"', output, re.MULTILINE))
+    assert code == CONFLICTS and left_alone <= {f"bull:shared:{name}" for name in ["stalled-check", "meta", "events"]}
 
     assert [good.django("cart", session) for session in sessions] == ["full"] * SESSIONS
     assert good.queues("backlog", "shared") == [JOBS, JOBS]
