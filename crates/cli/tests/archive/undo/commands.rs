@@ -22,7 +22,7 @@ const COMMANDS: &str = "\
     GETSET @s 9, GETDEL @s, GETEX @s PERSIST, GETEX @s PXAT 1, DELEX @s, DELEX @s IFEQ 5, DELIFEQ @s 5, \
     APPEND @s 9, SETRANGE @s 0 9, INCR @s, DECR @s, INCRBY @s 2, DECRBY @s 2, INCRBYFLOAT @s 2, \
     INCREX @s UBOUND 6, SETBIT @s 0 1, BITFIELD @s SET u8 0 0, BITOP AND @s @S2 @S3, \
-    DEL @s @h, UNLINK @s @h, RENAME @s @s2, ?RENAMENX @s @S2, COPY @s @s2 REPLACE, COPY @s @S2, MOVE @s 9, \
+    DEL @s @h, UNLINK @s @h, RENAME @s @s2, ?RENAMENX @s @S2, COPY @s @h REPLACE, COPY @s @S2, MOVE @s 9, \
     RESTORE @s 0 %dump REPLACE, RESTORE @s 1 %dump REPLACE ABSTTL, SORT @L ALPHA STORE @l2, \
     EXPIRE @s 0, PEXPIRE @s 99999 LT, EXPIREAT @s 1, PEXPIREAT @s 1, PERSIST @s, \
     HSET @h a 9, HMSET @h a 9, ?HSETNX @h c 9, HDEL @h a, HGETDEL @h FIELDS 1 a, HINCRBY @h a 2, \
@@ -64,7 +64,7 @@ const OTHERS: &str = "function|delete function|flush function|load function|rest
 
 /// Each type's letter, and the commands that create its right value and a wrong one.
 const TYPES: [(char, &str, &str); 9] = [
-    ('s', "SET # 5 PXAT 9999999999999", "SET # 9"),
+    ('s', "SET # 5 PXAT 9999999999999", "SET # 8"),
     ('h', "HSET # a 1 b 2, HPEXPIREAT # 9999999999999 FIELDS 1 b", "HSET # c 9"),
     ('l', "RPUSH # a b", "RPUSH # c"),
     ('e', "SADD # a b", "SADD # c"),
@@ -144,28 +144,33 @@ fn undo_keeps_the_effect_of_every_write_command_or_leaves_its_key_alone() {
     let contested = conflicts(&ended);
     let handed_out = listed(&ended, &["consumed", "counter"]);
     let mut restored = 0;
+    let mut faults = Vec::new();
     for (at, case) in cases.iter().enumerate() {
-        assert_ne!(twins[at], twins_before[at], "{case:?} has no effect");
-        let is_exempt =
-            matches!(replies[at], Reply::Error(_)) || case.is_exempt && written[at] == damaged[at];
+        let mut check = |holds: bool, fault: &str, key: &str| {
+            faults.extend(
+                (!holds).then(|| format!("{fault}: {key} of {case:?}, which replied {:?}", replies[at])),
+            );
+        };
+        check(twins[at] != twins_before[at], "no effect", "the twins");
+        // An empty read of a stream only records the consumer's visit.
+        let is_idle = written[at] == damaged[at] || matches!(replies[at], Reply::Nil | Reply::NullArray);
+        let is_exempt = matches!(replies[at], Reply::Error(_)) || case.is_exempt && is_idle;
         for (n, (key, _)) in case.keys("k").into_iter().enumerate() {
             let name = format!("0 {key}");
-            let context = format!("{key} of {case:?}, which has replied {:?}", replies[at]);
             if contested.contains(&name) || handed_out.contains(&name) || damaged[at][n] == right[at][n] {
-                assert_eq!(undone[at][n], written[at][n], "changed: {context}");
+                check(undone[at][n] == written[at][n], "changed", &key);
                 // The mistake itself may have tied the key to one that it has consumed.
                 let is_tied = matches!(case.mistake, Mistake::SameCommand);
-                assert!(!is_exempt || is_tied || !contested.contains(&name), "no conflict: {context}");
+                check(!is_exempt || is_tied || !contested.contains(&name), "a needless conflict", &key);
             } else {
                 let is_only_read = twins[at][n] == twins_before[at][n] && written[at][n] == damaged[at][n];
-                // An empty read of a stream only records the consumer's visit.
-                let is_idle = case.is_exempt && matches!(replies[at], Reply::Nil | Reply::NullArray);
-                assert!(is_exempt || is_only_read || is_idle, "an effect was lost: {context}");
-                assert_eq!(undone[at][n], right[at][n], "not restored: {context}");
+                check(is_exempt || is_only_read, "an effect was lost", &key);
+                check(undone[at][n] == right[at][n], "not restored", &key);
                 restored += 1;
             }
         }
     }
+    assert!(faults.is_empty(), "{}", faults.join("\n"));
     assert!(restored > 100 && contested.len() > 500, "{restored} and {}", contested.len());
 }
 

@@ -20,7 +20,10 @@ impl Clients {
         let proxy = Proxy::start(&scene.cluster, &[]);
         let mut good = scene.cluster.connect(1);
         ask_all(&mut good, state);
-        Clients { good, bad: proxy.connect(), since: scene.now(), proxy, scene }
+        let since = scene.now();
+        // Reading the cluster's clock has created this key.
+        ask_all(&mut good, "DEL mark");
+        Clients { good, bad: proxy.connect(), since, proxy, scene }
     }
 
     fn undo(&self, flags: &[&str]) -> Ended {
@@ -155,13 +158,13 @@ delete: keys that the selected writes created
 
 #[test]
 fn a_write_that_was_deferred_behind_a_large_read_counts_once() {
-    let mut clients = Clients::start(&format!("SET large {}", "x".repeat(100_000)));
+    let mut clients = Clients::start("SETRANGE large 100000 x");
     for (client, key) in [(&mut clients.good, "direct"), (&mut clients.bad, "proxied")] {
         let round = |_| [format!("APPEND {key} a"), "GET large".into(), format!("APPEND {key} b")];
         client.pipeline(&Vec::from_iter((0..5).flat_map(round).map(|line| words(&line))));
         assert_eq!(client.ask(&format!("GET {key}")), bulk(&"ab".repeat(5)));
     }
-    clients.scene.undo(&clients.since, &[]).expect(0, &["Z: 20\n"]);
+    clients.scene.undo(&clients.since, &["--command", "append"]).expect(0, &["Z: 20\n"]);
     for flags in [["--command", "append"], ["--key", "*"]] {
         let found =
             clients.scene.archive.run("history", &[&flags[..], &["--since", &clients.since]].concat());
