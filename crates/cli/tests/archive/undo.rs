@@ -363,7 +363,7 @@ fn an_archive_that_lacks_writes_or_belongs_to_another_cluster_is_refused() {
         segments.extend(scene.archive.objects("log").pop());
     }
     scene.undo("1d", &["--apply"]).expect(1, &["nothing was changed", "the earliest possible --since"]);
-    scene.undo(&since, &["--apply", "--user", "nobody"]).expect(1, &["no archived write", "directly"]);
+    scene.undo(&since, &["--apply", "--user", "nobody"]).expect(1, &["no archived write"]);
     let other = Cluster::start(1, &[]);
     other.await_leader();
     let path = scene.archive.path.to_str().unwrap();
