@@ -1,20 +1,28 @@
 //! `pontoon history`: lists an archive's restorable time ranges, or searches its log for writes.
 
+mod coverage;
 mod effects;
+pub(crate) mod flushes;
+mod refusals;
 mod write;
 pub(crate) mod writer;
 
+use std::io::{self, Write as _};
+
 use pontoon_archive_rules::{
-    Catalog, Kind, Moment, Object, Plan, Refusal, Target, Timeline, Timelines, Window, time,
+    Catalog, Kind, Moment, Object, Period, Plan, Refusal, Target, Timeline, Timelines, Window, time,
 };
 use pontoon_cli_support::terminal::{
     failure::Failure,
     output::{print_line, write_result},
     progress::Progress,
 };
-use pontoon_kv::{Entry, GroupId, Index, Proposals};
+use pontoon_kv::{Entry, GroupId, Index, Machine, Proposals};
+use pontoon_storage::StateStore;
 
 use self::{
+    flushes::Flushes,
+    refusals::{Refusals, Signs},
     write::{Place, Write},
     writer::Names,
 };
@@ -29,10 +37,20 @@ struct Search<'a> {
     args: &'a HistoryArgs,
     archive: &'a Archive,
     catalog: &'a Catalog,
+    /// The entries from `--since` to `--until`.
+    period: Period,
     /// The timeline to show in results, or `None` if the shard has only one.
     timeline: Option<Timeline>,
     names: Names,
+    totals: &'a mut Totals,
+}
+
+/// What the searches in all shards and timelines have found.
+#[derive(Default)]
+struct Totals {
     is_found: bool,
+    /// Number of writes that `--user` has left out, although they may be those users'.
+    anonymous: u64,
 }
 
 /// Prints the writes that match the filters in `args`, or the restorable ranges if there are no
@@ -49,8 +67,8 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
     if let Some(entry) = filter.entry.filter(|entry| entry.shard.is_some()) {
         find(&archives, &entry, "entry")?;
     }
-    let mut is_found = false;
-    let mut end_ms = u64::MAX;
+    let mut totals = Totals::default();
+    let mut periods = Vec::new();
     for archive in archives.iter().filter(|archive| wanted.is_none_or(|shard| shard == archive.shard.id)) {
         let listing = archive.list(filter.start(), |_| true)?;
         listing.corruption(archive).for_each(warn);
@@ -58,22 +76,37 @@ pub fn run(args: &HistoryArgs, group: GroupId) -> Result<(), Failure> {
         if is_search {
             for (timeline, catalog) in timelines.iter() {
                 let timeline = timelines.are_several().then_some(timeline);
-                is_found |=
-                    Search { args, archive, catalog, timeline, names: Names::default(), is_found: false }
-                        .run()?;
+                let period = catalog.period(filter.since, filter.until);
+                Search {
+                    args,
+                    archive,
+                    catalog,
+                    period,
+                    timeline,
+                    names: Names::default(),
+                    totals: &mut totals,
+                }
+                .run()?;
             }
+            let lines = coverage::describe(archive, &timelines, listing.oldest.map(|base| base.last), filter);
+            periods.extend(lines.into_iter().map(|line| archive.about(line)));
         } else {
             list_moments(archive, &timelines)?;
         }
         timelines.gaps().iter().for_each(|gap| warn(archive.about(gap.describe(archive.label))));
-        end_ms = end_ms.min(timelines.newest().map_or(0, |(_, catalog)| catalog.end_ms()));
     }
-    if is_search && !is_found {
+    if is_search && !totals.is_found {
+        warn("no matching requests. For commands called by scripts, see `pontoon history --help`");
+    }
+    if totals.anonymous > 0 {
         warn(format_args!(
-            "no matching requests up to the end of the archive at {}. For commands called by scripts, \
-             see `pontoon history --help`",
-            time(end_ms)
+            "--user has left out {} writes whose user is unknown: search without it to see them",
+            totals.anonymous
         ));
+    }
+    for period in periods {
+        // Only the writes go to stdout, for programs. An error doesn't matter: stderr may be closed.
+        let _ = writeln!(io::stderr(), "{period}");
     }
     Ok(())
 }
@@ -98,10 +131,16 @@ fn list_moments(archive: &Archive, timelines: &Timelines) -> Result<(), Failure>
 }
 
 impl Search<'_> {
-    /// Returns whether any write matches.
-    fn run(mut self) -> Result<bool, Failure> {
+    fn run(mut self) -> Result<(), Failure> {
+        if let Some(index) = self.period.ambiguity {
+            warn(format_args!(
+                "--since or --until occurred twice, because the cluster clock was set back after entry {}: \
+                 the search covers both occurrences",
+                self.archive.qualify(index)
+            ));
+        }
         let mut segments = self.catalog.objects(Kind::Log).to_vec();
-        segments.retain(|segment| self.args.filter.overlaps(segment.first, segment.last));
+        segments.retain(|segment| self.overlaps(segment.first, segment.last));
         match &self.args.filter.key {
             None => self.read_requests(&segments)?,
             Some(_) => {
@@ -110,20 +149,24 @@ impl Search<'_> {
                 }
             }
         }
-        Ok(self.is_found)
+        Ok(())
+    }
+
+    /// Whether the search covers any of the entries from `first` to `last`.
+    fn overlaps(&self, first: Moment, last: Moment) -> bool {
+        self.period.overlaps(first, last) && self.args.filter.has_entries(first, last)
     }
 
     fn read_requests(&mut self, segments: &[Object]) -> Result<(), Failure> {
         let mut seen = Index(0);
         let mut has_read_users = false;
+        let refusals = self.find_refusals(segments)?;
         self.archive.for_each_segment("searching", segments, |object, read, progress| {
             let (_, segment) = read?;
             // The segments of two archivers overlap.
             for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
-                let mut writes = Write::all_of(entry);
-                if writes.is_empty()
-                    && self.args.filter.overlaps(segment.moment(entry), segment.moment(entry))
-                {
+                let mut writes = Write::all_of(entry, |position| !refusals.contains(entry.index, position));
+                if writes.is_empty() && self.overlaps(segment.moment(entry), segment.moment(entry)) {
                     self.check_supported(entry)?;
                 }
                 writes.retain(|write| write.matches(&self.args.filter));
@@ -137,6 +180,38 @@ impl Search<'_> {
             seen = seen.max(object.last.index);
             Ok(())
         })
+    }
+
+    /// Replays the segments with matching writes, if any of those writes may not have run.
+    fn find_refusals(&self, segments: &[Object]) -> Result<Refusals, Failure> {
+        let mut seen = Index(0);
+        let mut signs = Signs::default();
+        let mut matching = Vec::new();
+        let mut has_doubts = false;
+        self.archive.for_each_segment("searching", segments, |object, read, _| {
+            let (_, segment) = read?;
+            let mut has_matches = false;
+            for entry in segment.entries().iter().filter(|entry| entry.index > seen) {
+                let matches =
+                    |writes: Vec<Write>| writes.iter().any(|write| write.matches(&self.args.filter));
+                let doubts = signs.doubts(entry);
+                has_matches = has_matches || matches(Write::all_of(entry, |_| true));
+                has_doubts = has_doubts
+                    || !doubts.is_empty() && matches(Write::all_of(entry, |at| doubts.contains(&at)));
+            }
+            matching.extend(has_matches.then_some(*object));
+            seen = seen.max(object.last.index);
+            Ok(())
+        })?;
+        let mut refusals = Refusals::default();
+        let replay = |window| {
+            let Some((plan, first)) = self.plan(window, &matching)? else { return Ok(()) };
+            replay_from(self.archive, &plan, first, |machine, entry, _| refusals.apply(machine, entry))
+        };
+        if has_doubts && let Err(failure) = self.catalog.windows().into_iter().try_for_each(replay) {
+            warn(format_args!("the list may include requests that were refused or repeated: {failure}"));
+        }
+        Ok(refusals)
     }
 
     /// Fails if an entry can't be decoded, because the search could miss a write in it. The
@@ -205,25 +280,19 @@ impl Search<'_> {
     /// key matching `--key`.
     fn replay_effects(&mut self, window: Window, segments: &[Object]) -> Result<(), Failure> {
         let Some((plan, first)) = self.plan(window, segments)? else { return Ok(()) };
-        let archive = self.archive;
         let filter = &self.args.filter;
-        let directory = temporary_directory()?;
-        let mut restoring = load_base(archive, &plan.base, directory.path())?;
-        replay(archive, &plan, OnCorruption::Warn, &mut restoring.machine, |machine, _, entries, progress| {
-            let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
-            machine.apply_all(earlier).map_err(not_applied)?;
-            searched.iter().try_for_each(|entry| {
-                self.names.learn(machine.users());
-                let mut writes = effects::apply(machine, entry, filter)?;
-                writes.retain(|write| write.has_command(filter));
-                self.print(Moment::of(machine), writes, progress)
-            })
+        let mut flushes = Flushes::default();
+        replay_from(self.archive, &plan, first, |machine, entry, progress| {
+            self.names.learn(machine.users());
+            let mut writes = effects::apply(machine, entry, filter, &mut flushes)?;
+            writes.retain(|write| write.has_command(filter));
+            self.print(Moment::of(machine), writes, progress)
         })
     }
 
     /// Prints those writes of an entry that pass the filters on the time and the writer.
     fn print(&mut self, moment: Moment, writes: Vec<Write>, progress: &Progress) -> Result<(), Failure> {
-        if !self.args.filter.overlaps(moment, moment) {
+        if !self.overlaps(moment, moment) {
             return Ok(());
         }
         let place = Place { archive: self.archive, moment, timeline: self.timeline };
@@ -233,14 +302,32 @@ impl Search<'_> {
             if self.args.filter.has_writer(&writer) {
                 lines += &write.format(&place, &writer, self.args);
                 lines.push('\n');
+            } else if write.is_from_client() && self.args.filter.may_miss_writer(&writer) {
+                self.totals.anonymous += 1;
             }
         }
         if lines.is_empty() {
             return Ok(());
         }
-        self.is_found = true;
+        self.totals.is_found = true;
         progress.suspend(|| write_result(&[lines.as_bytes()]))
     }
+}
+
+/// Replays a plan in `TMPDIR`, and leaves it to `apply` to apply each entry from `first` on.
+fn replay_from(
+    archive: &Archive,
+    plan: &Plan,
+    first: Index,
+    mut apply: impl FnMut(&mut Machine<StateStore>, &Entry, &Progress) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let directory = temporary_directory()?;
+    let mut restoring = load_base(archive, &plan.base, directory.path())?;
+    replay(archive, plan, OnCorruption::Warn, &mut restoring.machine, |machine, _, entries, progress| {
+        let (earlier, searched) = entries.split_at(entries.partition_point(|entry| entry.index < first));
+        machine.apply_all(earlier).map_err(not_applied)?;
+        searched.iter().try_for_each(|entry| apply(machine, entry, progress))
+    })
 }
 
 impl FilterArgs {

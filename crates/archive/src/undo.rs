@@ -6,7 +6,9 @@
 //!    and notes any other write to it. All of that goes into the `ledger`, which is on disk.
 //! 3. A `round` compares the live keys with the end of the replay, and `swap`s in the images of
 //!    those that are the same. The others wait for the next round, after the replay has caught up.
+//! 4. The replay then reaches those swaps, and the `check` takes back any that were wrong.
 
+mod check;
 mod cluster;
 mod follower;
 mod image;
@@ -14,7 +16,11 @@ mod ledger;
 mod record;
 mod report;
 mod round;
+mod rules;
+mod scope;
+mod summary;
 mod swap;
+mod tail;
 mod tracker;
 
 use pontoon_archive_rules::time;
@@ -23,13 +29,16 @@ use pontoon_cli_support::{
     terminal::{failure::Failure, output::print_line},
 };
 use pontoon_kv::GroupId;
-use pontoon_migrate::copy::{Target, on_key};
+use pontoon_migrate::copy::Target;
 
 use self::{
     cluster::Cluster,
     follower::Follower,
-    ledger::{Cursor, Ledger},
-    round::Round,
+    image::Clocks,
+    ledger::Ledger,
+    round::{ROUNDS_MAX, Round, Task},
+    scope::Scope,
+    tail::{State, Tail},
     tracker::Tracker,
 };
 use crate::{
@@ -38,13 +47,11 @@ use crate::{
     selection::describe_end,
 };
 
-/// Exit code if there are conflicts, but nothing else has gone wrong.
+/// Exit code if the rules leave keys alone, but nothing else has gone wrong.
 const CONFLICTS: u8 = 2;
 
-const ROUNDS_MAX: usize = 6;
-/// The first rounds require proof that a missing key has stayed missing. A database that deletes
-/// thousands of keys per second may never give it, so later rounds check the log afterward instead.
-const STRICT_ROUNDS: usize = 2;
+const STALLED: &str = "because the archive is behind the cluster, so other clients' latest writes are unknown: start \
+    the archiver or raise --wait, or else discard those writes with --force";
 
 /// Undoes the writes that `args` selects, or lists what that would do.
 ///
@@ -54,62 +61,67 @@ const STRICT_ROUNDS: usize = 2;
 /// unreachable, no write matches, or any key is left alone.
 pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     let since_ms = args.filter.since.expect("clap requires --since");
-    let mut tracker = Tracker::new(&args.filter, Ledger::create(group)?);
-    let mut cluster = replay(args, since_ms, group, &mut tracker)?;
-    let ends = || cluster.followers.iter().filter_map(|follower| follower.selected_until_ms);
-    let until_ms = args.filter.until.unwrap_or(u64::MAX);
-    let mut is_incomplete = false;
-    for follower in cluster.followers.iter().filter(|follower| follower.is_stalled) {
-        let end_ms = follower.selected_until_ms.unwrap_or_default();
-        is_incomplete |= end_ms < until_ms;
-        warn(follower.archive().about(format_args!("{}: is the archiver running?", describe_end(end_ms))));
-    }
-    report::selection(&tracker, since_ms, ends().max().unwrap_or_default().min(until_ms));
+    let mut tracker = Tracker::new(args, Ledger::create(group)?);
+    let mut cluster = replay(args, group, &mut tracker)?;
+    let until_ms = cluster.followers.iter().map(|follower| follower.scope.until_ms(&args.filter)).max();
+    report::selection(&tracker, since_ms, until_ms.unwrap_or_default());
     if tracker.selected == 0 {
+        check_users(&tracker)?;
         return Err(Failure::new(format_args!(
             "nothing was changed, because no archived write since {} matches the filters and has changed a \
              key: look for the writes with `pontoon history`",
             time(since_ms)
         )));
     }
-    let is_confirmed = decide(args, &mut cluster, &mut tracker)?;
+    let decided = decide(args, &mut cluster, &mut tracker, group);
+    decided.and(cluster.discard_staged(&mut tracker.ledger))?;
     let totals = report::keys(&mut tracker.ledger, args)?;
     if !args.apply {
         print_line("This was a dry run. To change the keys, add --apply.");
     }
-    if is_incomplete {
+    let is_incomplete = |Follower { scope, .. }: &Follower| {
+        scope.present.is_none() && args.filter.until.is_none_or(|until_ms| until_ms > scope.plan.end_ms)
+    };
+    if cluster.followers.iter().any(is_incomplete) {
         return Err(Failure::new(
             "writes after the end of the archive can't be undone yet: start the archiver or raise --wait, and \
              run this again",
         ));
     }
-    if !is_confirmed {
+    if cluster.stalled().is_some() && !args.force {
+        return Err(Failure::new(format_args!("this plan can't be applied, {STALLED}")));
+    }
+    check_users(&tracker)?;
+    if totals.failed > 0 {
         return Err(Failure::new(
-            "the archive has stopped before it could confirm that nobody deleted the revived keys during \
-             this run: start the archiver, and check them with `pontoon history --key`",
+            "some keys could not be undone: fix the errors above and run this again, or repair the keys by hand",
         ));
     }
-    match (totals.failed, totals.conflicts) {
-        (0, 0) => Ok(()),
-        (0, _) => Err(Failure::with_code(
-            CONFLICTS,
-            "conflicting keys are left alone: repair them by hand, or discard their later writes with --force",
-        )),
-        _ => Err(Failure::new("some keys could not be undone: fix the errors above, and run this again")),
+    totals.advice().map_or(Ok(()), |advice| Err(Failure::with_code(CONFLICTS, advice)))
+}
+
+/// Fails if `--user` may have missed a write.
+fn check_users(tracker: &Tracker) -> Result<(), Failure> {
+    match tracker.anonymous {
+        0 => Ok(()),
+        count => Err(Failure::new(format_args!(
+            "--user can't select {count} writes whose user is unknown, such as direct writes from before \
+             feature level 5, so they are left in place: find them with `pontoon history`, and select or \
+             exclude them with other filters"
+        ))),
     }
 }
 
 /// Connects to the cluster, and replays its archive up to the present.
-fn replay(args: &UndoArgs, since_ms: u64, group: GroupId, tracker: &mut Tracker) -> Result<Cluster, Failure> {
+fn replay(args: &UndoArgs, group: GroupId, tracker: &mut Tracker) -> Result<Cluster, Failure> {
     let mut target = Target::connect(&args.client)?;
     let archives = open(args, &mut target, group)?;
-    let plans =
-        archives.iter().map(|archive| follower::plan(archive, since_ms)).collect::<Result<Vec<_>, _>>()?;
-    let barriers = (0..plans.len()).map(|shard| Ok(target.execute_on(shard, &[])?.0));
-    let barriers = barriers.collect::<Result<Vec<_>, Failure>>()?;
+    let scopes = locate(args, &mut target, &archives)?;
+    let clocks =
+        Clocks(target.shards().cloned().zip(scopes.iter().map(|(scope, _)| scope.clock())).collect());
     let mut followers: Vec<Follower> = Vec::new();
     // A parent has a lower id than its children, so each key's writes are replayed in order.
-    for ((archive, plan), barrier) in archives.into_iter().zip(plans).zip(barriers) {
+    for (archive, (scope, tail)) in archives.into_iter().zip(scopes) {
         let first = archive.shard.id.0;
         if followers.iter().any(|earlier| earlier.machine().members().slots.contains(first)) {
             return Err(Failure::new(archive.about(
@@ -117,9 +129,48 @@ fn replay(args: &UndoArgs, since_ms: u64, group: GroupId, tracker: &mut Tracker)
                  archiver catch up",
             )));
         }
-        followers.push(Follower::start(archive, &plan, since_ms, barrier, args.wait.0, tracker)?);
+        followers.push(Follower::start(archive, scope, tail, clocks.clone(), tracker)?);
     }
-    Ok(Cluster { target, followers })
+    let mut cluster = Cluster { target, followers };
+    // The replay may have taken minutes, in which the archiver may have stopped.
+    if args.apply {
+        cluster.await_archive()?;
+    }
+    cluster.follow(tracker)?;
+    match cluster.stalled() {
+        Some(follower) if args.apply && !args.force => Err(refuse_stalled(&follower.archive)),
+        _ => Ok(cluster),
+    }
+}
+
+/// Waits for each shard's archive to reach the present, and turns the times into log positions.
+/// Before that, the archive may lack `--since` itself, or a correction of the clock.
+fn locate(args: &UndoArgs, target: &mut Target, archives: &[Archive]) -> Result<Vec<(Scope, Tail)>, Failure> {
+    let mut started = Vec::new();
+    for (shard, archive) in archives.iter().enumerate() {
+        let end = Scope::new(archive, &args.filter, None)?.end();
+        started.push((archive, Tail::new(end, target.execute_on(shard, &[])?.0, args.wait.0)));
+    }
+    let mut scopes = Vec::new();
+    for (archive, mut tail) in started {
+        tail.wait(archive)?;
+        let present = if let State::Reached(present) = tail.state { Some(present) } else { None };
+        let scope = Scope::new(archive, &args.filter, present)?;
+        if scope.present.is_none() {
+            warn(
+                archive.about(format_args!("{}: is the archiver running?", describe_end(scope.plan.end_ms))),
+            );
+            if args.apply && !args.force {
+                return Err(refuse_stalled(archive));
+            }
+        }
+        scopes.push((scope, tail));
+    }
+    Ok(scopes)
+}
+
+fn refuse_stalled(archive: &Archive) -> Failure {
+    Failure::new(archive.about(format_args!("nothing was changed, {STALLED}")))
 }
 
 /// Opens the archive of each of the cluster's shards.
@@ -155,35 +206,31 @@ fn open(args: &UndoArgs, target: &mut Target, group: GroupId) -> Result<Vec<Arch
     target.shards().map(|shard| of_shard(shard.id())).collect()
 }
 
-/// Runs rounds until every key has an outcome, or the archive can't tell any more. Returns whether
-/// the log has been checked after every lenient swap.
-fn decide(args: &UndoArgs, cluster: &mut Cluster, tracker: &mut Tracker) -> Result<bool, Failure> {
-    let stalled = |cluster: &Cluster| cluster.followers.iter().filter(|follower| follower.is_stalled).count();
-    let mut is_confirmed = true;
-    for number in 0..ROUNDS_MAX {
-        let is_lenient = (number >= STRICT_ROUNDS || !args.apply) && stalled(cluster) == 0;
-        let has_open = Round::new(args, cluster, tracker, is_lenient).run()?;
-        let needs_check = is_lenient && args.apply;
-        if has_open || needs_check {
-            cluster.catch_up(args.wait.0, tracker)?;
+/// Runs rounds until every key has an outcome, or the archive can't tell any more. Then checks the
+/// result.
+fn decide(
+    args: &UndoArgs,
+    cluster: &mut Cluster,
+    tracker: &mut Tracker,
+    group: GroupId,
+) -> Result<(), Failure> {
+    cluster.check(args)?;
+    // An earlier run may have been interrupted before its check.
+    if tracker.has_faults {
+        let wrong = check::find(&mut tracker.ledger)?;
+        check::take_back(args, cluster, tracker, &wrong, group)?;
+    }
+    for _ in 0..ROUNDS_MAX {
+        let has_open = Round::new(args, cluster, Task::Restore(tracker)).run()?;
+        if has_open || args.apply {
+            cluster.catch_up(tracker)?;
+            cluster.check(args)?;
         }
-        is_confirmed &= !needs_check || stalled(cluster) == 0;
-        if !has_open || stalled(cluster) == cluster.followers.len() {
+        if !has_open || cluster.stalled().is_some() && !args.force {
             break;
         }
     }
-    discard_staged(cluster, &mut tracker.ledger).map(|()| is_confirmed)
-}
-
-/// Deletes the temporary keys of large values that weren't restored after all.
-fn discard_staged(cluster: &mut Cluster, ledger: &mut Ledger) -> Result<(), Failure> {
-    let mut cursor = Cursor::all();
-    while let Some(page) = ledger.page(&mut cursor)? {
-        for record in page.records.iter().filter(|record| record.is_staged) {
-            let (shard, _) = cluster.route(record);
-            let removal = record.staging_name().map(|name| on_key("DEL", name, &[]));
-            cluster.target.execute_on(shard, removal.as_slice())?;
-        }
-    }
-    Ok(())
+    let wrong = check::find(&mut tracker.ledger)?;
+    check::take_back(args, cluster, tracker, &wrong, group)?;
+    check::conclude(args, &mut tracker.ledger, &wrong)
 }

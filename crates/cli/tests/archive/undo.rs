@@ -1,6 +1,10 @@
 //! `pontoon undo`, and the writers that `pontoon history` shows.
 
+mod check;
+mod commands;
 mod random;
+mod rules;
+mod values;
 
 use std::{
     collections::BTreeSet,
@@ -88,8 +92,15 @@ fn send_each(client: &mut Connection, numbers: impl Iterator<Item = u32>, reques
 
 /// The keys that a run lists as conflicts, each as `DATABASE KEY`.
 fn conflicts(ended: &Ended) -> BTreeSet<String> {
+    listed(ended, &["conflict"])
+}
+
+/// The keys that a run lists with one of these words, each as `DATABASE KEY`.
+fn listed(ended: &Ended, actions: &[&str]) -> BTreeSet<String> {
     let key = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        ["conflict", "db", database, key, ..] => Some(format!("{database} {}", key.trim_matches('"'))),
+        [action, "db", database, key, ..] if actions.contains(&action) => {
+            Some(format!("{database} {}", key.trim_matches('"')))
+        }
         _ => None,
     };
     ended.stdout.lines().filter_map(key).collect()
@@ -217,7 +228,8 @@ fn expiry_and_eviction_are_nobodys_work_but_no_job_is_repeated() {
 
     let ended = scene.undo(&since, &flags);
     ended.expect(2, &["restored: 2, deleted: 0, expired: 1", "its timer fired", "could repeat jobs"]);
-    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 flipped", "0 jobs", "0 revoked", "2 timer"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 flipped", "0 revoked"]);
+    assert_eq!(Vec::from_iter(listed(&ended, &["consumed"])), ["0 jobs", "2 timer"]);
     assert_eq!([client.ask("GET kept"), bad.ask("GET cached")], [bulk("1"), bulk("1")]);
     assert_eq!(client.ask("EXISTS session revoked"), Reply::Integer(0));
     scene.undo(&since, &[&flags[..], &["--force"]].concat()).expect(0, &["restored: 4", "forced"]);
@@ -237,7 +249,8 @@ fn removals_without_effect_and_pops_by_hand_are_conflicts() {
     ask_all(&mut client, "SREM admins bob, MULTI, HDEL keys a, SET other 1, EXEC, GETDEL token, LPOP idle");
     let ended = scene.undo(&since, &["--proxy", &scene.id_of(&proxy), "--apply"]);
     ended.expect(2, &["restored: 1,"]);
-    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 jobs", "0 keys", "0 token"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 keys", "0 token"]);
+    assert_eq!(Vec::from_iter(listed(&ended, &["consumed"])), ["0 jobs"]);
     assert_eq!([client.ask("EXISTS admins keys token"), client.ask("LLEN idle")], [0, 1].map(Reply::Integer));
 }
 
@@ -256,13 +269,13 @@ fn additions_and_removals_without_effect_are_conflicts_even_inside_a_script() {
         redis.call('HDEL', 'keys', 'a')";
     assert_eq!(client.call(&["EVAL", script, "0"]), Reply::Nil);
     let ended = scene.undo(&since, &["--proxy", &scene.id_of(&proxy), "--apply"]);
-    ended.expect(2, &["deleted: 3,", "added to again"]);
-    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 due", "0 keys", "0 team"]);
+    ended.expect(2, &["deleted: 2,", "written without effect"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 admins", "0 due", "0 junk", "0 keys", "0 team"]);
     assert_eq!([client.ask("SCARD team"), client.ask("SCARD admins")], [2, 1].map(Reply::Integer));
 }
 
 #[test]
-fn writes_after_the_end_of_the_archive_are_never_overwritten() {
+fn nothing_is_changed_without_a_live_archive_unless_forced() {
     let scene = Scene::start(Cluster::start(1, &[]), &[]);
     let mut client = scene.cluster.connect(1);
     ask_all(&mut client, "MSET free 1 back 1 gone 1 again 1 from 1, XADD s 1-1 a b, XGROUP CREATE s g 0");
@@ -270,21 +283,30 @@ fn writes_after_the_end_of_the_archive_are_never_overwritten() {
     let since = scene.now();
     ask_all(&mut client, "DEL revoked, SELECT 0");
     ask_all(&mut client, "SET free 2, SET back 2, SET gone 2, DEL again, RENAME from to, XADD s 2-1 a b");
+    let until = scene.now();
     scene.archive.await_writes(&scene.cluster);
     scene.archiver.signal(Signal::SIGSTOP);
     ask_all(&mut client, "SET back 3, SET back 2, DEL gone, SET again 3, DEL again, APPEND to 1");
     // This doesn't change the stream's revision.
     ask_all(&mut client, "XREADGROUP GROUP g worker STREAMS s >, SELECT 1, DEL revoked, SELECT 0");
 
-    let flags = ["--key", "[^m]*", "--apply", "--wait", "1s"];
-    let ended = scene.undo(&since, &flags);
-    scene.undo(&since, &["--key", "back", "--force", "--wait", "1s"]).expect(1, &["forced: changed after"]);
-    scene.archiver.signal(Signal::SIGCONT);
-    ended.expect(1, &["is the archiver running?", "restored: 1,"]);
-    let expected = ["0 again", "0 back", "0 from", "0 gone", "0 s", "0 to", "1 revoked"];
-    assert_eq!(Vec::from_iter(conflicts(&ended)), expected);
-    assert_eq!(client.ask("MGET free back to"), array(&["1", "2", "11"]));
+    let flags = ["--key", "[^m]*", "--wait", "1s"];
+    let dry = scene.undo(&since, &flags);
+    dry.expect(1, &["is the archiver running?"]);
+    assert_eq!(Vec::from_iter(conflicts(&dry)), ["0 back", "0 from", "0 gone", "0 s", "0 to"]);
+    let until = ["--until", &until];
+    scene.undo(&since, &[&flags[..], &until].concat()).expect(1, &["this plan can't be applied"]);
+    for period in [&until[..], &[]] {
+        let refused = scene.undo(&since, &[&flags[..], period, &["--apply"]].concat());
+        refused.expect(1, &["nothing was changed", "--force"]);
+    }
+    assert_eq!(client.ask("MGET free back to"), array(&["2", "2", "11"]));
     assert_eq!([client.ask("EXISTS gone again from"), client.ask("XLEN s")], [0, 2].map(Reply::Integer));
+
+    let forced = [&["--key", "back", "--force", "--apply", "--wait", "1s"], &until[..]].concat();
+    scene.undo(&since, &forced).expect(0, &["forced: changed after"]);
+    assert_eq!(client.ask("GET back"), bulk("1"));
+    scene.archiver.signal(Signal::SIGCONT);
 }
 
 #[test]
@@ -294,7 +316,9 @@ fn a_write_of_thousands_of_keys_is_undone_whole_or_not_at_all_while_other_keys_c
     send_each(&mut client, 0..5000, "SET k# 1");
     let since = scene.now();
     for half in [0..2500, 2500..5000] {
-        client.pipeline(&[words(&half.fold("UNLINK".to_string(), |request, n| format!("{request} k{n}")))]);
+        // A write that did nothing but delete wouldn't tie its keys together.
+        let start = format!("BATCH 2 3 SET mark{} 1 2501 UNLINK", half.start);
+        client.pipeline(&[words(&half.fold(start, |request, n| format!("{request} k{n}")))]);
     }
     ask_all(&mut client, "SET k4999 2");
     let mut undo =
@@ -350,7 +374,7 @@ fn an_archive_that_lacks_writes_or_belongs_to_another_cluster_is_refused() {
         segments.extend(scene.archive.objects("log").pop());
     }
     scene.undo("1d", &["--apply"]).expect(1, &["nothing was changed", "the earliest possible --since"]);
-    scene.undo(&since, &["--apply", "--user", "nobody"]).expect(1, &["no archived write", "directly"]);
+    scene.undo(&since, &["--apply", "--user", "nobody"]).expect(1, &["no archived write"]);
     let other = Cluster::start(1, &[]);
     other.await_leader();
     let path = scene.archive.path.to_str().unwrap();
