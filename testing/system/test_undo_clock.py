@@ -3,7 +3,6 @@
 import datetime
 import glob
 import os
-import subprocess
 import time
 
 import pytest
@@ -60,10 +59,10 @@ class Scene:
 
     def check_expiring(self, prefix, twin):
         for name in "string", "small", "large":
-            expiry, expected = (self.call("EXPIRETIME", f"{one}:{name}") for one in (prefix, twin))
+            expiry, expected = (int(self.call("EXPIRETIME", f"{one}:{name}")) for one in (prefix, twin))
             assert expected > 0 and abs(expiry - expected) < 60, name
         for name in "small", "large":
-            (expiry,), (expected,) = (self.call("HEXPIRETIME", f"{one}:{name}", "FIELDS", 1, "field") for one in (prefix, twin))
+            expiry, expected = (int(self.call("HEXPIRETIME", f"{one}:{name}", "FIELDS", 1, "field")[0]) for one in (prefix, twin))
             assert expected > 0 and abs(expiry - expected) < 60, name
 
 
@@ -88,7 +87,7 @@ def test_undo_after_a_jump_and_its_repair(new_cluster):
     since = scene.now()
     scene.call("SET", "junk", 1)
     run(*scene.undo(since))
-    assert (scene.call("GET", "order"), scene.call("EXISTS", "junk")) == (b"paid", 0)
+    assert (scene.call("GET", "order"), scene.call("EXISTS", "junk")) == (b"paid", b"0")
     for flags in [], ["--key", "*"]:
         history = run(scene.cluster.binary, "history", scene.archive, "--since", since, *flags)
         assert "junk" in history and "order" not in history
