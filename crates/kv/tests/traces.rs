@@ -31,7 +31,10 @@ fn check(rows: &[(&str, &str)]) {
                 let text = format!("{:?} {}@{}", change.effect, change.key.escape_ascii(), change.database);
                 text.trim_end_matches("@0").trim_end().to_string()
             });
-            assert_eq!(Vec::from_iter(effects).join(", "), *expected, "{request:?}");
+            // A transaction runs all of its commands, whatever they find.
+            let applies = |effect: &&str| request.name() == "eval" || !effect.starts_with("Miss ");
+            let expected = Vec::from_iter(expected.split(", ").filter(applies)).join(", ");
+            assert_eq!(Vec::from_iter(effects).join(", "), expected, "{request:?}");
         }
     }
 }
@@ -40,13 +43,14 @@ fn check(rows: &[(&str, &str)]) {
 fn a_write_counts_for_each_key_that_it_may_write() {
     check(&[
         ("DEL missing s", "Unchanged missing, Deletion s"),
-        ("SMOVE e other c", "Unchanged e, Unchanged other"),
+        ("SMOVE e other c", "Acknowledgement e, Acknowledgement other"),
         ("SINTERSTORE missing e other", "Unchanged missing"),
         ("SORT other STORE missing", "Unchanged missing"),
         ("SET missing 1 PXAT 1", "Unchanged missing"),
         ("DELIFEQ s 4", "Unchanged s"),
         ("ZREMRANGEBYSCORE z 7 8", "Unchanged z"),
-        ("ZRANGE z 0 -1, ZREM z c", "Unchanged z"),
+        ("ZRANGE z 0 -1, ZREM z c", "Acknowledgement z"),
+        ("LREM missing 1 a, XACK x g 1-1", "Acknowledgement missing, Acknowledgement x"),
         ("MOVE missing 3", "Unchanged missing, Unchanged missing@3"),
         ("COPY missing to DB 3 REPLACE", "Unchanged to@3"),
         ("SWAPDB 2 3", "Sweep @2, Sweep @3"),
@@ -72,7 +76,7 @@ fn taking_elements_or_reading_before_a_removal_is_consumption() {
         ("LTRIM l 1 -1", "Consumption l"),
         ("ZREMRANGEBYRANK z 0 -1", "Consumption z"),
         ("XTRIM x MAXLEN 1", "Consumption x"),
-        ("XADD x MAXLEN 2 * f v", "Consumption x, Write x"),
+        ("XADD x MAXLEN 2 * f v", "Consumption x, Push x"),
         ("GETDEL s", "Consumption s"),
         ("HGETDEL h FIELDS 1 f", "Consumption h"),
         ("JSON.ARRPOP j", "Consumption j"),
@@ -88,11 +92,36 @@ fn blind_deletions_and_overwrites_are_plain_damage() {
     check(&[
         ("DEL l z x", "Deletion l, Deletion x, Deletion z"),
         ("TYPE s, TTL s, EXISTS s, REVISION s, DEL s", "Deletion s"),
-        ("DEL s, GET s, SET s 1", "Deletion s, Write s"),
-        ("HDEL h f, SREM e a", "Write h, Write e"),
-        ("GET s, SET s 6", "Write s"),
+        ("DEL s, EXISTS s, SET s 1", "Deletion s, Write s"),
+        ("HDEL h f, SREM e a", "Removal h, Removal e"),
+        ("SET s 6, GET s", "Write s"),
+        ("INCRBY s 2, INCRBY s 2, EXPIRE s 9", "Write s, Write s, Deadline s"),
+        ("EXPIRE s 9, GETEX s EX 99, GET s, PERSIST s", "Deadline s, Deadline s, Deadline s"),
         ("ZUNIONSTORE z 2 z e", "Write z"),
-        ("XADD x MAXLEN 3 * f v", "Write x"),
+        ("XADD x MAXLEN 3 * f v, RPUSH l d", "Push x, Push l"),
+    ]);
+}
+
+#[test]
+fn reading_a_key_before_overwriting_it_is_consumption() {
+    check(&[
+        ("ZRANGEBYSCORE z 0 1, ZADD z 9 a", "Consumption z"),
+        ("GET s, SET s 6", "Consumption s"),
+        ("GET s, INCRBY s 5000", "Consumption s"),
+        ("GETSET s used, SET t used GET", "Consumption s, Consumption t"),
+        ("GET s, PEXPIRE s 1", "Consumption s"),
+        ("GET s, INCR s", "Increment s"),
+    ]);
+}
+
+#[test]
+fn a_script_that_looks_for_something_in_vain_has_a_miss_unless_it_polls() {
+    check(&[
+        ("GET a, EXISTS b, HMGET c f g", "Miss a, Miss b, Miss c"),
+        ("ZSCORE a m, SISMEMBER b m, HEXISTS c f", "Miss a, Miss b, Miss c"),
+        ("LLEN a, LINDEX a 0, ZCARD a, ZCOUNT a 0 9, ZRANGE a 0 0, SMEMBERS a", ""),
+        ("HGET a paused, RPOPLPUSH missing l", ""),
+        ("GET a, ZRANGEBYSCORE z 7 8, ZREMRANGEBYSCORE z 7 8", ""),
     ]);
 }
 
@@ -112,18 +141,18 @@ fn only_raising_a_counter_by_one_is_an_increment() {
     ];
     for (key, line) in counters {
         check(&[(&line.replace('#', "1"), &format!("Increment {key}"))]);
-        check(&[(&line.replace('#', "2"), &format!("Write {key}"))]);
+        check(&[(&line.replace('#', "2"), &format!("{} {key}", if key == "z" { "Push" } else { "Write" }))]);
     }
-    check(&[("INCR s, INCREX t", "Increment s, Increment t"), ("DECR s, ZADD z 1 c", "Write s, Write z")]);
+    check(&[("INCR s, INCREX t", "Increment s, Increment t"), ("DECR s, ZADD z 1 c", "Write s, Push z")]);
 }
 
 #[test]
 fn a_key_whose_data_moves_to_another_key_has_a_departure() {
     check(&[
-        ("RENAME s t", "Departure s, Departure s, Write t"),
-        ("MOVE s 1", "Departure s, Write s@1"),
+        ("RENAME s t", "Departure s, Departure s, Arrival t, Write t"),
+        ("MOVE s 1", "Departure s, Arrival s@1, Write s@1"),
         ("COPY s new, DEL s", "Write new, Departure s"),
-        ("LMOVE l new LEFT LEFT", "Departure l, Consumption l, Consumption new"),
+        ("LMOVE l new LEFT LEFT", "Departure l, Consumption l, Arrival new, Consumption new"),
     ]);
 }
 

@@ -5,7 +5,7 @@
 //!
 //! A trace is built in three stages. The overlay notes each changed head record. When a command
 //! ends, `exec::call::trace` classifies those notes by the command's spec. When the request ends,
-//! [`Tracer::end_step`] relates each removal to the reads before it.
+//! [`Tracer::end_step`] relates each change to the reads before it.
 
 use std::{collections::BTreeSet, mem};
 
@@ -16,20 +16,33 @@ use crate::{Database, WriteBatch};
 /// What has happened to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The key was created, or its value, expiry or consumer groups have changed.
+    /// The key was created or changed, in a way that has no other effect.
     Write,
+    /// A command has added to a list, sorted set or stream, which may be a queue.
+    Push,
+    /// Some contents, such as a hash's fields, were removed without being read first.
+    Removal,
+    /// Only the key's expiry has changed.
+    Deadline,
     /// The key was removed without being read first.
     Deletion,
-    /// The key has lost data that may have been handed out: the command consumes or trims a queue,
-    /// or the request has read the key before it removed something from it.
+    /// The key's data may have been handed out: the command consumes or trims a queue, or the
+    /// request has read the key before it changed it.
     Consumption,
     /// A counter in the key was raised by one, so it may have handed out an id.
     Increment,
     /// Some or all of the key's data has moved to another key.
     Departure,
+    /// Data has moved here from another key.
+    Arrival,
     /// A write command has found nothing to change in the key. Errors, pops and failed conditions
     /// don't count, because their senders don't rely on the outcome.
     Unchanged,
+    /// Like [`Effect::Unchanged`], but the command names queue elements that its sender is done with.
+    Acknowledgement,
+    /// A script that may write has looked up the key or one of its elements in vain, and may
+    /// therefore have left out a write. Scripts that poll a queue don't count.
+    Miss,
     /// The key has expired.
     Expiry,
     /// Some or all fields of a hash have expired.
@@ -68,17 +81,29 @@ pub struct Step {
 pub(crate) enum Note {
     Effect(Effect),
     /// The running command has written or removed the key's head record.
-    Head {
-        is_removed: bool,
-    },
+    Head(Fate),
     /// A command has returned some of the key's contents.
     Read,
+    /// A write has used the key's contents, and may have returned a result, as `INCRBY` does.
+    Use,
     /// A command has copied the key's contents to another key.
     Copy,
-    /// A command has removed elements from the key.
-    Removal,
+    /// A command has changed nothing but the key's expiry, to an earlier time.
+    Shortening,
+    /// A read hasn't found what it names. If a script has sent it, this becomes a miss.
+    Lookup,
+    /// A pop has found nothing.
+    EmptyPop,
     /// A command has found no elements in the range that it was to remove from a queue.
     EmptyTrim,
+}
+
+/// What a new head record means for its key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fate {
+    Kept,
+    EndsSooner,
+    Removed,
 }
 
 /// The trace of a batch. Callers check `is_on` first, which is all that a server pays.
@@ -97,7 +122,10 @@ impl Effect {
     /// Whether a command has changed the key.
     pub fn is_write(self) -> bool {
         use Effect::*;
-        matches!(self, Write | Deletion | Consumption | Increment | Departure)
+        matches!(
+            self,
+            Write | Push | Removal | Deadline | Deletion | Consumption | Increment | Departure | Arrival
+        )
     }
 }
 
@@ -124,34 +152,53 @@ impl Tracer {
 
 /// Turns the notes of one request into effects.
 fn resolve(notes: Vec<(Database, Bytes, Note)>) -> Vec<KeyChange> {
+    use Effect::*;
     let mut read = BTreeSet::new();
+    let mut used = BTreeSet::new();
     let mut copied = BTreeSet::new();
+    let mut has_polled = false;
     let mut changes = Vec::new();
     for (database, key, note) in notes {
         let name = (database, key);
         let effect = match note {
-            Note::Read => {
-                read.insert(name);
+            Note::Read | Note::Use => {
+                read.extend((note == Note::Read).then(|| name.clone()));
+                used.insert(name);
                 continue;
             }
             Note::Copy => {
                 copied.insert(name);
                 continue;
             }
-            // Listing a range and then trimming it is a pop by hand, and this one found nothing.
-            Note::EmptyTrim if read.contains(&name) => continue,
-            Note::EmptyTrim => Effect::Unchanged,
-            Note::Removal | Note::Effect(Effect::Deletion) if read.contains(&name) => Effect::Consumption,
-            Note::Effect(Effect::Deletion) if copied.contains(&name) => Effect::Departure,
-            Note::Head { is_removed: true } => Effect::Deletion,
-            Note::Removal | Note::Head { is_removed: false } => Effect::Write,
+            Note::Lookup => continue,
+            Note::EmptyTrim if !used.contains(&name) => Unchanged,
+            // Listing a range and then trimming it is a pop by hand.
+            Note::EmptyTrim | Note::EmptyPop => {
+                has_polled = true;
+                continue;
+            }
+            Note::Effect(Removal | Deletion) if used.contains(&name) => Consumption,
+            // That's how a script leases a job, spends a token or allocates ids.
+            Note::Effect(Write | Push) | Note::Shortening if read.contains(&name) => Consumption,
+            Note::Shortening => Deadline,
+            Note::Effect(Deletion) if copied.contains(&name) => Departure,
+            Note::Head(Fate::Removed) => Deletion,
+            Note::Head(_) => Write,
             Note::Effect(effect) => effect,
         };
-        if effect == Effect::Flush {
-            let taken = read.extract_if(.., |(of_read, _)| *of_read == database);
-            changes.extend(taken.map(|(_, key)| KeyChange { database, key, effect: Effect::Consumption }));
+        if effect == Flush {
+            let taken = used.extract_if(.., |(of_read, _)| *of_read == database);
+            changes.extend(taken.map(|(_, key)| KeyChange { database, key, effect: Consumption }));
         }
         changes.push(KeyChange { database, key: name.1, effect });
+    }
+    if changes.iter().any(|change| change.effect == Miss) {
+        // A script that has gone on to write the key has left nothing out.
+        let written = changes.iter().filter(|change| change.effect.is_write() || change.effect == Unchanged);
+        let written: BTreeSet<_> = written.map(|change| (change.database, change.key.clone())).collect();
+        changes.retain(|KeyChange { database, key, effect }| {
+            *effect != Miss || !has_polled && !written.contains(&(*database, key.clone()))
+        });
     }
     changes
 }

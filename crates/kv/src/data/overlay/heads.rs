@@ -14,7 +14,7 @@ use crate::{
         index::ChangeKind,
         record::{Head, Revision, Value},
         removals::Removal,
-        tracer::Note,
+        tracer::{Fate, Note},
     },
     store::{
         arena::Arena,
@@ -118,7 +118,14 @@ impl Overlay<'_> {
         // Removing the record of an expired or flushed key changes nothing.
         let has_existed = old.is_some_and(|old| old.end().is_none_or(|end| end > self.expired_until()));
         if has_existed || new.is_some() {
-            self.tracer.add(database, key, Note::Head { is_removed: new.is_none() });
+            let old_end = old.and_then(|old| old.end());
+            let new_end = new.and_then(|new| new.end());
+            let fate = match new_end {
+                _ if new.is_none() => Fate::Removed,
+                Some(end) if old_end.is_none_or(|old_end| end < old_end) => Fate::EndsSooner,
+                _ => Fate::Kept,
+            };
+            self.tracer.add(database, key, Note::Head(fate));
         }
     }
 

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use super::Call;
 use crate::{
     Command, Database, Reply,
-    data::tracer::{Effect, Note, Tracer},
+    data::tracer::{Effect, Fate, Note, Tracer},
     exec::spec::{
-        Access, CONSUMES, Categories, KeyFlags, Moves, NAMES_DATABASES, RETURNS_VALUES, RUNS_SCRIPT, Spec,
-        WRITE,
+        Access, CONSUMES, Categories, KeyFlags, Moves, NAMES_DATABASES, READONLY, RETURNS_VALUES,
+        RUNS_SCRIPT, Spec, WRITE,
     },
     redis::numbers::parse_integer,
 };
@@ -32,19 +32,29 @@ impl Call<'_, '_> {
 pub(super) fn end_command(tracer: &mut Tracer, first: usize, command: &Command, reply: Option<&Reply>) {
     tracer.has_executed = true;
     let spec = command.spec();
+    let Some(reply) = reply else { return };
     // A script's keys are only those that it may use, and each of its commands speaks for itself.
-    let Some(reply) = reply.filter(|_| !spec.has(RUNS_SCRIPT)) else { return };
-    let heads = tracer.notes.extract_if(first.., |(.., note)| matches!(note, Note::Head { .. }));
-    // The last note of each key decides whether it's gone.
-    let mut changed = BTreeMap::new();
-    for (database, key, note) in heads {
-        changed.insert((database, key), note == Note::Head { is_removed: true });
-    }
-    // An empty `XREADGROUP` changes its keys too, but only to record its consumer's visit.
-    if is_pop(spec) && matches!(reply, Reply::NullArray) {
+    if spec.has(RUNS_SCRIPT) {
+        for (.., note) in &mut tracer.notes[first..] {
+            if *note == Note::Lookup && !spec.has(READONLY) {
+                *note = Note::Effect(Effect::Miss);
+            }
+        }
         return;
     }
+    // The last note of each key decides whether it's gone.
+    let mut changed = BTreeMap::new();
+    for (database, key, note) in tracer.notes.extract_if(first.., |(.., note)| matches!(note, Note::Head(_)))
+    {
+        if let Note::Head(fate) = note {
+            changed.insert((database, key), fate);
+        }
+    }
     let own = command.database();
+    // An empty `XREADGROUP` changes its keys too, but only to record its consumer's visit.
+    if is_pop(spec) && (changed.is_empty() || matches!(reply, Reply::NullArray)) {
+        return tracer.add(own, b"", Note::EmptyPop);
+    }
     let is_exempt = matches!(reply, Reply::Error(_))
         || is_pop(spec)
         || changed.is_empty() && spec.is_conditional.is_some_and(|holds| holds(command.args()));
@@ -54,42 +64,76 @@ pub(super) fn end_command(tracer: &mut Tracer, first: usize, command: &Command, 
         if let Some(note) = access(spec, flags) {
             tracer.add(own, key, note);
         }
+        if is_failed_lookup(command, reply) {
+            tracer.add(own, key, Note::Lookup);
+        }
         if !spec.has(WRITE) || !flags.permissions().contains(Access::WRITE) || is_exempt {
             continue;
         }
         for database in databases(command, at).filter(|one| !changed.contains_key(&(*one, key.clone()))) {
-            // `ZREM` and the like name an element, which their senders want gone in any case.
-            let is_trim = shrinks_queue(spec, flags) && !spec.has(CONSUMES);
-            tracer.add(
-                database,
-                key,
-                if is_trim { Note::EmptyTrim } else { Note::Effect(Effect::Unchanged) },
-            );
+            let note = if spec.has(CONSUMES) {
+                // `ZREM` and the like name an element, which their senders want gone in any case.
+                Note::Effect(Effect::Acknowledgement)
+            } else if shrinks_queue(spec, flags) {
+                Note::EmptyTrim
+            } else {
+                Note::Effect(Effect::Unchanged)
+            };
+            tracer.add(database, key, note);
         }
     }
-    let source = spec.named_keys(command.args()).next().filter(|_| matches!(spec.effect, Moves(_)));
-    for ((database, key), is_removed) in changed {
-        if source == Some(&key) {
-            tracer.add(database, &key, Note::Effect(Effect::Departure));
+    let first_key = spec.named_keys(command.args()).next();
+    for ((database, key), fate) in changed {
+        let is_first = database == own && first_key == Some(&key);
+        if matches!(spec.effect, Moves(_)) {
+            let effect = if is_first { Effect::Departure } else { Effect::Arrival };
+            tracer.add(database, &key, Note::Effect(effect));
         }
-        tracer.notes.push((database, key, change(command, of_first, is_removed)));
+        let note = match fate {
+            Fate::Kept if is_first && sets_only_expiry(spec, of_first) => Note::Effect(Effect::Deadline),
+            Fate::EndsSooner if is_first && sets_only_expiry(spec, of_first) => Note::Shortening,
+            _ => Note::Effect(change(command, of_first, fate == Fate::Removed)),
+        };
+        tracer.notes.push((database, key, note));
     }
 }
 
 /// Classifies the change of a key. `flags` are those of the command's first key.
-fn change(command: &Command, flags: KeyFlags, is_removed: bool) -> Note {
+fn change(command: &Command, flags: KeyFlags, is_removed: bool) -> Effect {
     let spec = command.spec();
     if spec.has(CONSUMES) || shrinks_queue(spec, flags) {
-        Note::Effect(Effect::Consumption)
+        Effect::Consumption
     } else if is_removed {
-        Note::Effect(Effect::Deletion)
+        Effect::Deletion
     } else if spec.adds_one.is_some_and(|adds_one| adds_one(command.args())) {
-        Note::Effect(Effect::Increment)
+        Effect::Increment
     } else if flags.contains(KeyFlags::DELETE) && !matches!(spec.effect, Moves(_)) {
-        Note::Removal
+        Effect::Removal
+    } else if is_for_queues(spec) && flags.contains(KeyFlags::RW) {
+        Effect::Push
     } else {
-        Note::Effect(Effect::Write)
+        Effect::Write
     }
+}
+
+/// Whether a read has asked for a key or an element by name, and found nothing. Sizes, ranges and
+/// positions don't count, because that's how workers and monitors watch a queue.
+fn is_failed_lookup(command: &Command, reply: &Reply) -> bool {
+    let spec = command.spec();
+    let is_absent = match reply {
+        Reply::Nil => true,
+        Reply::Array(values) => !values.is_empty() && values.iter().all(|value| *value == Reply::Nil),
+        // That's `EXISTS`, or a test for one element.
+        Reply::Integer(0) => spec.is_in(Categories::KEYSPACE) || command.args().len() == 2,
+        _ => false,
+    };
+    is_absent && spec.has(READONLY) && !spec.is_in(Categories::LIST)
+}
+
+/// The generic commands that update a key in place know nothing about its value.
+fn sets_only_expiry(spec: &Spec, flags: KeyFlags) -> bool {
+    spec.is_in(Categories::KEYSPACE) && flags.contains(KeyFlags::RW | KeyFlags::UPDATE)
+        || spec.name == "getex"
 }
 
 /// How a command uses a key's contents, if at all.
@@ -97,7 +141,7 @@ fn access(spec: &Spec, flags: KeyFlags) -> Option<Note> {
     if !flags.contains(KeyFlags::ACCESS) {
         None
     } else if spec.has(RETURNS_VALUES) || !spec.is_in(Categories::KEYSPACE | Categories::TRANSACTION) {
-        Some(Note::Read)
+        Some(if spec.has(RETURNS_VALUES) || !spec.has(WRITE) { Note::Read } else { Note::Use })
     } else {
         // The reads among these commands return only a TTL or a revision.
         spec.has(WRITE).then_some(Note::Copy)
@@ -109,8 +153,11 @@ fn is_pop(spec: &Spec) -> bool {
 }
 
 fn shrinks_queue(spec: &Spec, flags: KeyFlags) -> bool {
-    flags.contains(KeyFlags::DELETE)
-        && spec.is_in(Categories::LIST | Categories::SORTEDSET | Categories::STREAM)
+    flags.contains(KeyFlags::DELETE) && is_for_queues(spec)
+}
+
+fn is_for_queues(spec: &Spec) -> bool {
+    spec.is_in(Categories::LIST | Categories::SORTEDSET | Categories::STREAM)
 }
 
 /// The databases in which a command may write its key at the position `at`. The first key is in the
