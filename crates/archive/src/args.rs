@@ -189,7 +189,7 @@ pub struct UndoArgs {
     #[arg(long)]
     pub force: bool,
     /// How long to wait for the archive to catch up with the cluster
-    #[arg(long, value_name = "TIME", default_value = "15s")]
+    #[arg(long, value_name = "TIME", default_value = "45s")]
     pub wait: HumanDuration,
     /// Private key file for an encrypted archive, as written by age-keygen
     #[arg(long, value_name = "FILE", env = "PONTOON_IDENTITY_FILE")]

@@ -22,6 +22,7 @@ mod summary;
 mod swap;
 mod tail;
 mod tracker;
+mod usage;
 
 use pontoon_archive_rules::time;
 use pontoon_cli_support::{
@@ -51,7 +52,7 @@ use crate::{
 const CONFLICTS: u8 = 2;
 
 const STALLED: &str = "because the archive is behind the cluster, so other clients' latest writes are unknown: start \
-    the archiver or raise --wait, or else discard those writes with --force";
+    the archiver or raise --wait, or else use --force, which discards those writes and may repeat jobs and ids";
 
 /// Undoes the writes that `args` selects, or lists what that would do.
 ///
@@ -63,14 +64,21 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     let since_ms = args.filter.since.expect("clap requires --since");
     let mut tracker = Tracker::new(args, Ledger::create(group)?);
     let mut cluster = replay(args, group, &mut tracker)?;
-    let until_ms = cluster.followers.iter().map(|follower| follower.scope.until_ms(&args.filter)).max();
-    report::selection(&tracker, since_ms, until_ms.unwrap_or_default());
+    let ends = cluster.followers.iter().map(|follower| follower.scope.until_ms(&args.filter));
+    let until_ms = ends.collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().max());
+    report::selection(&tracker, since_ms, until_ms);
     if tracker.selected == 0 {
         check_users(&tracker)?;
         return Err(Failure::new(format_args!(
             "nothing was changed, because no archived write since {} matches the filters and has changed a \
              key: look for the writes with `pontoon history`",
             time(since_ms)
+        )));
+    }
+    if let Some(pattern) = tracker.unused_skips.first() {
+        return Err(Failure::new(format_args!(
+            "nothing was changed, because --skip '{pattern}' matches none of the keys of the selected writes: \
+             check its spelling and give each pattern its own --skip, or leave it out"
         )));
     }
     let decided = decide(args, &mut cluster, &mut tracker, group);
@@ -94,10 +102,11 @@ pub fn run(args: &UndoArgs, group: GroupId) -> Result<(), Failure> {
     check_users(&tracker)?;
     if totals.failed > 0 {
         return Err(Failure::new(
-            "some keys could not be undone: fix the errors above and run this again, or repair the keys by hand",
+            "some keys could not be undone: fix the errors above and run this again, or repair each key by hand \
+             and then name it with --skip",
         ));
     }
-    totals.advice().map_or(Ok(()), |advice| Err(Failure::with_code(CONFLICTS, advice)))
+    totals.advice(args).map_or(Ok(()), |advice| Err(Failure::with_code(CONFLICTS, advice)))
 }
 
 /// Fails if `--user` may have missed a write.

@@ -10,12 +10,15 @@ use pontoon_cli_support::{
 };
 use pontoon_kv::{ClockState, Command, Database, Reply, trace::Past};
 use pontoon_migrate::copy::{local, on_key, staging_name};
+use pontoon_resp::parse_integer;
 
 use super::{ledger::Ledger, record::Image};
 use crate::restore::not_applied;
 
 /// A value of up to this size is restored by one command, which doesn't hold up other clients.
 const DUMP_BYTES_MAX: usize = 64 << 10;
+/// A type, a length, up to 20 characters, a version and a checksum.
+const INTEGER_DUMP_BYTES_MAX: usize = 32;
 /// How far a reply may exceed `value-bytes-max`. Pages shrink to fit the first limit, which saves
 /// memory. The others are for what can't be read in pages, such as a stream's consumers.
 const REPLY_BYTES: [u64; 3] = [4 << 20, 64 << 20, u64::MAX];
@@ -32,6 +35,12 @@ impl Clocks {
         let owner = self.0.iter().find(|(shard, _)| shard.owns(database.number().into(), key));
         owner.unwrap_or(&self.0[0]).1
     }
+}
+
+/// Returns the value of an image that is an integer.
+pub(super) fn integer(ledger: &Ledger, image: &Image) -> Result<Option<i64>, Failure> {
+    let Image::Dump(id) = image else { return Ok(None) };
+    Ok(ledger.command(*id, 1)?.and_then(|words| parse_integer(words.first()?)))
 }
 
 /// Returns the key's image, and its expiry in Unix milliseconds.
@@ -64,6 +73,12 @@ pub(super) fn save(
         && payload.len() <= 2 * DUMP_BYTES_MAX
     {
         let id = ledger.new_id();
+        if payload.len() <= INTEGER_DUMP_BYTES_MAX
+            && let Reply::Bytes(digits) = read(&on_key("GET", key, &[]))?
+            && parse_integer(&digits).is_some()
+        {
+            ledger.put_command(id, 1, vec![digits])?;
+        }
         ledger.put_command(id, 0, vec![payload])?;
         return Ok((Image::Dump(id), expiry_ms));
     }

@@ -83,6 +83,11 @@ impl Cursor {
         Cursor { from: key(MEMBER, group, &[]).into(), to: key(MEMBER, group + 1, &[]).into() }
     }
 
+    /// Moves on to the groups after this one.
+    pub(super) fn pass_group(&mut self, group: u64) {
+        self.from = key(MEMBER, group + 1, &[]).into();
+    }
+
     fn pass(&mut self, key: &[u8]) {
         self.from = [key, &[0]].concat();
     }
@@ -204,6 +209,9 @@ impl Ledger {
     /// Returns the next records, or `None` at the end.
     pub(super) fn page(&mut self, cursor: &mut Cursor) -> Result<Option<Page>, Failure> {
         const NAME_START: usize = 1 + size_of::<u64>();
+        if cursor.from >= cursor.to {
+            return Ok(None);
+        }
         let mut members = self.scan(cursor, PAGE_RECORDS_MAX + 1)?;
         let mut is_continued = false;
         if members.len() > PAGE_RECORDS_MAX {

@@ -17,14 +17,15 @@ pub(super) struct Record {
     pub(super) image: Image,
     /// That state's expiry, in Unix milliseconds.
     pub(super) expiry_ms: Option<u64>,
-    /// The first write by someone else that restoring the key would override.
+    /// The first write that restoring the key must not override, which is usually someone else's.
     pub(super) conflict: Option<String>,
     /// The first event that may have handed out some of the key's data.
     pub(super) consumed: Option<String>,
     /// The first selected write that has raised a counter in the key by one.
     pub(super) incremented: Option<String>,
-    /// Whether a selected write may have moved the key's data to another key of its group.
-    pub(super) is_source: bool,
+    /// Whether the key holds back its group even as a counter or a skipped key, because restoring
+    /// only the others could lose or duplicate data.
+    pub(super) is_tied: bool,
     /// Whether the key was missing from the cluster when it was last compared.
     pub(super) is_gone: bool,
     /// The place in the log of the latest write by someone else, or of a timer's firing, or 0.
@@ -44,7 +45,8 @@ pub(super) struct Record {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Image {
     Missing,
-    /// The only command has one word, which is the result of `DUMP`.
+    /// The first command has one word, which is the result of `DUMP`. For an integer, a second one
+    /// has its digits.
     Dump(u64),
     /// The commands build the value under this temporary name.
     Pages(u64, Bytes),
@@ -86,7 +88,7 @@ impl Record {
             conflict: None,
             consumed: None,
             incremented: None,
-            is_source: false,
+            is_tied: false,
             is_gone: false,
             written_at: 0,
             undone_at: None,
@@ -146,7 +148,7 @@ impl Record {
             self.conflict.as_deref().map_or(Reply::Nil, text),
             self.consumed.as_deref().map_or(Reply::Nil, text),
             self.incremented.as_deref().map_or(Reply::Nil, text),
-            number(self.is_source.into()),
+            number(self.is_tied.into()),
             number(self.is_gone.into()),
             number(self.written_at),
             self.undone_at.map_or(Reply::Nil, number),
@@ -185,7 +187,7 @@ impl Record {
             conflict,
             consumed,
             incremented,
-            is_source,
+            is_tied,
             is_gone,
             written_at,
             undone_at,
@@ -208,7 +210,7 @@ impl Record {
             conflict: text(conflict),
             consumed: text(consumed),
             incremented: text(incremented),
-            is_source: number(is_source)? == 1,
+            is_tied: number(is_tied)? == 1,
             is_gone: number(is_gone)? == 1,
             written_at: number(written_at)?,
             undone_at: number(undone_at),

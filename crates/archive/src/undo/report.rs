@@ -8,7 +8,7 @@ use pontoon_cli_support::terminal::{
 
 use super::{
     ledger::{Cursor, Ledger},
-    record::{Outcome, Record},
+    record::{Image, Outcome, Record},
     rules::Reason,
     summary::{Action, Summary},
     tracker::Tracker,
@@ -19,17 +19,15 @@ use crate::args::UndoArgs;
 pub(super) struct Totals {
     conflicts: u64,
     handed_out: u64,
+    skipped: u64,
+    restored: u64,
     pub(super) failed: u64,
 }
 
 /// Prints absolute times, because a relative `--since` would select other writes in the next run.
-pub(super) fn selection(tracker: &Tracker, since_ms: u64, until_ms: u64) {
-    print_line(format_args!(
-        "writes selected with --since {} --until {}: {}",
-        time(since_ms),
-        time(until_ms),
-        tracker.selected
-    ));
+pub(super) fn selection(tracker: &Tracker, since_ms: u64, until_ms: Option<u64>) {
+    let until = until_ms.map(|until_ms| format!(" --until {}", time(until_ms))).unwrap_or_default();
+    print_line(format_args!("writes selected with --since {}{until}: {}", time(since_ms), tracker.selected));
     for (writer, count) in &tracker.writers {
         let name = if writer.user.is_some() { writer.to_string() } else { "  by an unknown user".into() };
         print_line(format_args!("{count:>8}{name}"));
@@ -83,19 +81,21 @@ fn conclude(summary: &Summary, args: &UndoArgs) -> Totals {
     let totals = Totals {
         conflicts: total(Action::Conflict),
         handed_out: total(Action::Consumed) + total(Action::Counter),
+        skipped: total(Action::Skip),
+        restored: revived + total(Action::Restore),
         failed: total(Action::Failed),
     };
     let [restore, delete] = if args.apply { ["restored", "deleted"] } else { ["to restore", "to delete"] };
     print_line(format_args!(
         "keys {restore}: {}, {delete}: {}, expired: {}, already as before: {}, conflicts: {}, handed out: {}, \
          skipped: {}, failed: {}",
-        revived + total(Action::Restore),
+        totals.restored,
         total(Action::Delete),
         total(Action::Expired),
         total(Action::Unneeded),
         totals.conflicts,
         totals.handed_out,
-        total(Action::Skip),
+        totals.skipped,
         totals.failed
     ));
     if revived > 0 {
@@ -121,6 +121,9 @@ fn describe(record: &Record, args: &UndoArgs) -> (Action, String) {
         (Outcome::Open, _) if record.undone_at.is_some() => (Action::Unneeded, String::new()),
         (Outcome::Open | Outcome::Conflict(_), Some(reason)) => match reason {
             Reason::Skipped => (Action::Skip, String::new()),
+            Reason::Consumed(_) | Reason::Counter(_) if record.image == Image::Missing && record.is_gone => {
+                (Action::Unneeded, String::new())
+            }
             Reason::Conflict(text) => (Action::Conflict, text.into()),
             Reason::Consumed(text) => (Action::Consumed, text.into()),
             Reason::Counter(text) => (Action::Counter, text.into()),
@@ -150,16 +153,24 @@ fn overridden(record: &Record, args: &UndoArgs) -> String {
 
 impl Totals {
     /// Says what to do about the keys that the rules have left alone, if there are any.
-    pub(super) fn advice(&self) -> Option<&'static str> {
-        match (self.conflicts, self.handed_out) {
-            (0, 0) => None,
-            (_, 0) => Some(
-                "conflicting keys are left alone: repair them by hand, or discard their later writes with --force",
-            ),
-            _ => Some(
+    pub(super) fn advice(&self, args: &UndoArgs) -> Option<String> {
+        let advice = match (self.conflicts, self.handed_out) {
+            (0, 0) => return None,
+            _ if args.force && self.skipped > 0 => {
+                "some keys are left alone, because data may have moved between them and a skipped key: skip \
+                 all of those keys or none"
+            }
+            (_, 0) => {
+                "conflicting keys are left alone: repair them by hand, or use --force, which discards their \
+                 later writes and may repeat jobs and ids"
+            }
+            _ => {
                 "some keys are left alone: repair them by hand, or use --allow-repeats if jobs may run twice \
-                 and ids may repeat. --force also discards the later writes to conflicting keys",
-            ),
-        }
+                 and ids may repeat. --force also discards the later writes to conflicting keys"
+            }
+        };
+        let warning = ". Until then, they may not match the restored keys: a counter that has started over, \
+            for example, issues the ids of restored records again";
+        Some([advice, if self.restored > 0 { warning } else { "" }].concat())
     }
 }

@@ -40,6 +40,9 @@ pub(super) struct Round<'a, 't> {
     /// Whether keys are changed regardless of other writes.
     is_forced: bool,
     progress: Progress,
+    /// When the newest segments were last replayed.
+    polled: Instant,
+    has_open: bool,
 }
 
 pub(super) enum Task<'a, 't> {
@@ -61,6 +64,16 @@ enum Impact {
 /// The swaps of one attempt, each with the positions of its records and their outcomes.
 type Swaps = BTreeMap<(Impact, Route), Vec<(Words, Vec<(usize, Outcome)>)>>;
 
+impl Impact {
+    fn of(record: &Record) -> Impact {
+        match record.image {
+            Image::Missing => Impact::Deletes,
+            _ if record.is_gone => Impact::Creates,
+            _ => Impact::Overwrites,
+        }
+    }
+}
+
 impl Task<'_, '_> {
     fn ledger(&mut self) -> &mut Ledger {
         match self {
@@ -77,7 +90,7 @@ impl<'a, 't> Round<'a, 't> {
             Task::TakeBack(_) => ("taking back", false),
         };
         let progress = Progress::new(phase, Some(task.ledger().len), Unit::Items);
-        Round { args, cluster, task, is_forced, progress }
+        Round { args, cluster, task, is_forced, progress, polled: Instant::now(), has_open: false }
     }
 
     /// Returns whether any key is still open.
@@ -89,69 +102,98 @@ impl<'a, 't> Round<'a, 't> {
             }
         }
         self.progress.set(0);
-        self.pass(Cursor::all())
+        self.has_open = false;
+        self.pass(Cursor::all())?;
+        Ok(self.has_open)
     }
 
-    fn pass(&mut self, mut cursor: Cursor) -> Result<bool, Failure> {
-        let mut polled = Instant::now();
-        let mut has_open = false;
-        // The latest group that spans pages, and the outcome that holds back all of its keys.
-        let mut large: Option<(u64, Option<Outcome>)> = None;
-        while let Some(page) = self.task.ledger().page(&mut cursor)? {
+    fn pass(&mut self, mut cursor: Cursor) -> Result<(), Failure> {
+        while let Some(mut page) = self.task.ledger().page(&mut cursor)? {
+            if page.is_continued {
+                cursor.pass_group(page.records[0].group);
+                self.pass_large(page.records[0].group)?;
+                continue;
+            }
             self.progress.advance(page.records.len() as u64);
-            let first = page.records[0].group;
-            if page.is_continued && large.as_ref().is_none_or(|(group, _)| *group != first) {
-                large = Some((first, self.check_large(first)?));
-            }
-            let (mut records, mut held): (Vec<Record>, Vec<Record>) = Default::default();
-            for mut record in page.records.into_iter().filter(Record::is_open) {
-                match &large {
-                    Some((group, Some(outcome))) if *group == record.group => {
-                        self.hold(&mut record, outcome);
-                        held.push(record);
-                    }
-                    _ => records.push(record),
+            page.records.retain(Record::is_open);
+            self.decide(&mut page.records)?;
+            self.store(&mut page.records)?;
+        }
+        Ok(())
+    }
+
+    /// Decides about a group that spans pages. It's read once for each [`Impact`], so that no moved
+    /// value is lost wherever the group stops.
+    fn pass_large(&mut self, group: u64) -> Result<(), Failure> {
+        let mut obstacle = self.check_large(group)?;
+        for impact in [Impact::Creates, Impact::Overwrites, Impact::Deletes] {
+            let mut cursor = Cursor::group(group);
+            while let Some(page) = self.task.ledger().page(&mut cursor)? {
+                let mut records = page.records;
+                records.retain(|record| record.is_open() && Impact::of(record) == impact);
+                self.progress.advance(records.len() as u64);
+                if let Some(outcome) = &obstacle {
+                    records.iter_mut().for_each(|record| self.hold(record, outcome));
+                } else {
+                    self.decide(&mut records)?;
+                    let holdout = records.iter().find(|record| {
+                        matches!(record.outcome, Outcome::Open | Outcome::Conflict(_) | Outcome::Failed(_))
+                    });
+                    obstacle =
+                        holdout.map(|record| self.obstacle(record).unwrap_or_else(|| record.outcome.clone()));
                 }
-            }
-            self.decide(&mut records)?;
-            for record in records.iter().chain(&held) {
-                has_open |= record.is_open();
-                self.task.ledger().update(record)?;
-                if let Some((group, outcome @ None)) = &mut large
-                    && *group == record.group
-                    && matches!(record.outcome, Outcome::Open | Outcome::Conflict(_) | Outcome::Failed(_))
-                {
-                    *outcome = self.obstacle(record).or_else(|| Some(record.outcome.clone()));
-                }
-            }
-            if let Task::Restore(tracker) = &mut self.task
-                && polled.elapsed() >= POLL_INTERVAL
-            {
-                self.cluster.follow(tracker)?;
-                self.cluster.check(self.args)?;
-                polled = Instant::now();
+                self.store(&mut records)?;
             }
         }
-        Ok(has_open)
+        Ok(())
     }
 
     /// Looks at a whole group before any of it is changed. Returns the outcome that holds it back.
     fn check_large(&mut self, group: u64) -> Result<Option<Outcome>, Failure> {
         let mut cursor = Cursor::group(group);
         let mut is_settled = true;
-        while let Some(page) = self.task.ledger().page(&mut cursor)? {
+        while let Some(mut page) = self.task.ledger().page(&mut cursor)? {
             // An earlier round may have held back only the later pages.
             let mut pending = page.records.iter().filter(|record| record.undone_at.is_none());
             if let Some(outcome) = pending.find_map(|record| self.obstacle(record)) {
                 return Ok(Some(outcome));
             }
-            let open: Vec<&Record> = page.records.iter().filter(|record| record.is_open()).collect();
             if is_settled {
-                let found = self.cluster.compare(&open, !self.is_forced)?;
+                page.records.retain(Record::is_open);
+                let found = self.cluster.compare(&Vec::from_iter(&page.records), !self.is_forced)?;
                 is_settled = found.iter().all(|live| self.accepts(live));
+                for (mut record, live) in page.records.into_iter().zip(found) {
+                    record.is_gone = live.version.is_missing();
+                    self.task.ledger().update(&record)?;
+                }
             }
         }
         Ok((!is_settled).then_some(Outcome::Open))
+    }
+
+    /// Stores the decisions about some records, and keeps the replay close to the present.
+    fn store(&mut self, records: &mut [Record]) -> Result<(), Failure> {
+        // A new key that is left alone needs no attention if it's gone again, like a released lock.
+        let is_new = |record: &&mut Record| {
+            record.image == Image::Missing && matches!(record.outcome, Outcome::Conflict(_))
+        };
+        let new: Vec<&mut Record> = records.iter_mut().filter(is_new).collect();
+        let found = self.cluster.compare(&Vec::from_iter(new.iter().map(|record| &**record)), false)?;
+        for (record, live) in new.into_iter().zip(found) {
+            record.is_gone = live.version.is_missing();
+        }
+        for record in records {
+            self.has_open |= record.is_open();
+            self.task.ledger().update(record)?;
+        }
+        if let Task::Restore(tracker) = &mut self.task
+            && self.polled.elapsed() >= POLL_INTERVAL
+        {
+            self.cluster.follow(tracker)?;
+            self.cluster.check(self.args)?;
+            self.polled = Instant::now();
+        }
+        Ok(())
     }
 
     /// Decides about open records, which are in the order of their groups.
@@ -308,15 +350,15 @@ impl<'a, 't> Round<'a, 't> {
         records: &mut [Record],
         swaps: &mut Swaps,
     ) -> Result<(), Failure> {
-        let impact = |record: &Record| match record.image {
-            Image::Missing => Impact::Deletes,
-            _ if record.is_gone => Impact::Creates,
-            _ => Impact::Overwrites,
+        members.sort_by_key(|(at, _)| Impact::of(&records[*at]));
+        let group = records[members[0].0].group;
+        let group = match self.task {
+            Task::Restore(ref tracker) if tracker.ledger.size(group)? == 1 => 0,
+            _ => Stamp::number_group(self.args.filter.since.unwrap_or_default(), group),
         };
-        members.sort_by_key(|(at, _)| impact(&records[*at]));
         let follower = &self.cluster.followers[route.0];
         let seen = if self.is_forced { Stamp::EVERYTHING } else { follower.moment().index };
-        let stamp = Stamp { seen, offset_ms: follower.scope.clock().offset_ms };
+        let stamp = Stamp { seen, offset_ms: follower.scope.clock().offset_ms, group };
         let mut swap = Swap::default();
         let mut outcomes = Vec::new();
         let last = members.len() - 1;
@@ -327,7 +369,7 @@ impl<'a, 't> Round<'a, 't> {
             }
             match mem::take(&mut swap).into_request(stamp) {
                 Some(request) => {
-                    let queue = swaps.entry((impact(&records[at]), route)).or_default();
+                    let queue = swaps.entry((Impact::of(&records[at]), route)).or_default();
                     queue.push((request, mem::take(&mut outcomes)));
                 }
                 None => outcomes.drain(..).for_each(|(at, outcome)| records[at].outcome = outcome),

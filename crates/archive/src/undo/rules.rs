@@ -36,11 +36,10 @@ impl Record {
         self.consumed.as_deref().map(Reason::Consumed).or(counter)
     }
 
-    /// Whether the key is left alone without holding back the keys that were changed with it. That
-    /// is never so if they may have the only copy of its data, which restoring them would destroy.
+    /// Whether the key is left alone without holding back the keys that were changed with it.
     pub(super) fn is_detached(&self, args: &UndoArgs) -> bool {
         let is_counter = matches!(self.repeat(), Some(Reason::Counter(_)));
-        !self.is_source && (args.skips(&self.key) || is_counter && self.reason(args).is_some())
+        !self.is_tied && (args.skips(&self.key) || is_counter && self.reason(args).is_some())
     }
 }
 

@@ -76,12 +76,12 @@ impl Scope {
         ClockState { offset_ms: self.end().last.offset_ms, ..ClockState::default() }
     }
 
-    /// The `--until` that selects the same entries in a later run.
-    pub(super) fn until_ms(&self, filter: &FilterArgs) -> u64 {
-        let last = self.present.unwrap_or_else(|| self.end().last);
-        match filter.until {
-            Some(until_ms) if !self.period.overlaps(last, last) => until_ms,
-            _ => self.present.map_or(self.plan.end_ms, |present| present.unix_ms),
+    /// The `--until` that selects the same entries in a later run. The end of a stalled archive
+    /// won't do, because the mistake may have gone on after it.
+    pub(super) fn until_ms(&self, filter: &FilterArgs) -> Option<u64> {
+        match self.present {
+            Some(last) if filter.until.is_none() || self.period.overlaps(last, last) => Some(last.unix_ms),
+            _ => filter.until,
         }
     }
 }

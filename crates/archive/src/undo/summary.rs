@@ -33,7 +33,7 @@ pub(super) struct Summary(BTreeMap<Action, Counts>);
 #[derive(Default)]
 struct Counts {
     total: u64,
-    by_pattern: BTreeMap<(Database, Vec<u8>), u64>,
+    by_pattern: BTreeMap<(Database, String), u64>,
 }
 
 impl Action {
@@ -91,7 +91,7 @@ impl Summary {
             rows.sort_by_key(|(_, count)| Reverse(**count));
             let mut others = counts.total;
             for ((database, pattern), count) in rows.into_iter().take(ROWS_MAX) {
-                text += &format!("{count:>8}  db {database}  {}\n", pattern.escape_ascii());
+                text += &format!("{count:>8}  db {database}  {pattern}\n");
                 others -= count;
             }
             if others > 0 {
@@ -104,7 +104,7 @@ impl Summary {
 
 /// Returns a pattern for the keys that resemble this one. Its prefix has up to two names that end
 /// in colons, and never an id. A key without a colon is cut off at its first digit.
-fn pattern(key: &[u8]) -> Vec<u8> {
+fn pattern(key: &[u8]) -> String {
     let start = &key[..key.len().min(PREFIX_BYTES_MAX)];
     let mut names = start.split_inclusive(|byte| *byte == b':').filter(|name| name.ends_with(b":"));
     let len = match names.next() {
@@ -115,7 +115,14 @@ fn pattern(key: &[u8]) -> Vec<u8> {
         }
         None => start.iter().position(u8::is_ascii_digit).unwrap_or(start.len()),
     };
-    if len == key.len() { key.to_vec() } else { [&key[..len], b"*"].concat() }
+    let mut pattern = String::new();
+    for byte in &key[..len] {
+        if b"*?[]".contains(byte) {
+            pattern.push('\\');
+        }
+        pattern.extend(byte.escape_ascii().map(char::from));
+    }
+    pattern + if len == key.len() { "" } else { "*" }
 }
 
 #[cfg(test)]
@@ -131,10 +138,11 @@ mod tests {
             (":1:django.contrib.sessions.cachex9", ":1:*"),
             ("page12", "page*"),
             ("price", "price"),
+            ("t[eu]:7", r"t\[eu\]:*"),
             ("", ""),
         ];
         for (key, expected) in cases {
-            assert_eq!(pattern(key.as_bytes()), expected.as_bytes(), "{key}");
+            assert_eq!(pattern(key.as_bytes()), expected, "{key}");
         }
     }
 

@@ -13,6 +13,7 @@ use crate::history::writer::label;
 /// The first entry is left out, because its text may not fit into a script's memory.
 const DIGEST: &str = "local function digest(key) \
     local info = redis.pcall('XINFO', 'STREAM', key, 'FULL', 'COUNT', 1) \
+    if info.err and not (info.err:find('^WRONGTYPE') or info.err:find('no such key')) then error(info) end \
     for i = 1, #info, 2 do if info[i] == 'entries' then info[i + 1] = 0 end end \
     return redis.sha1hex(cjson.encode(info)) end ";
 
@@ -29,13 +30,15 @@ const OFFSET_BIAS: i64 = 1 << 62;
 
 /// What an undo knew when it built a swap, so that any run can check the swap against the log.
 ///
-/// The stamp follows the labels, as two more reads without an effect.
+/// The stamp follows the labels, as three more reads without an effect.
 #[derive(Clone, Copy)]
 pub(super) struct Stamp {
     /// The last entry whose writes the undo has taken into account.
     pub(super) seen: Index,
     /// The offset of the clock by which it has computed Unix times.
     pub(super) offset_ms: i64,
+    /// A number that all swaps of one group share, or 0 if the group has only one key.
+    pub(super) group: i64,
 }
 
 /// The state that a key must still have.
@@ -79,12 +82,22 @@ impl Stamp {
             [_, number] if part.name() == "unchanged" => parse_integer(number).filter(|number| *number >= 0),
             _ => None,
         };
-        let [seen, offset] = request.parts().last_chunk()?;
-        Some(Stamp { seen: Index(number(seen)?.cast_unsigned()), offset_ms: number(offset)? - OFFSET_BIAS })
+        let [seen, offset, group] = request.parts().last_chunk()?;
+        Some(Stamp {
+            seen: Index(number(seen)?.cast_unsigned()),
+            offset_ms: number(offset)? - OFFSET_BIAS,
+            group: number(group)?,
+        })
     }
 
-    fn commands(self, key: &Bytes) -> [Words; 2] {
-        let numbers = [self.seen.0.cast_signed(), self.offset_ms + OFFSET_BIAS];
+    /// Returns the [number](Stamp::group) of a group in the ledger. A repeated run gets the same one,
+    /// and if two undos share one by chance, their groups merely count as one.
+    pub(super) fn number_group(since_ms: u64, group: u64) -> i64 {
+        ((since_ms << 24).wrapping_add(group) % (1 << 62) + 1).cast_signed()
+    }
+
+    fn commands(self, key: &Bytes) -> [Words; 3] {
+        let numbers = [self.seen.0.cast_signed(), self.offset_ms + OFFSET_BIAS, self.group];
         numbers.map(|number| on_key("UNCHANGED", key, &[number.to_string().as_bytes()]))
     }
 }

@@ -1,18 +1,25 @@
 //! Keeps the ledger up to date with the log: a selected write adds its keys, and any other write
 //! makes those that are in the ledger conflicts. The [`rules`](super::rules) draw the conclusions.
 
-use std::{cell::LazyCell, collections::BTreeMap, sync::Arc};
+use std::{
+    cell::LazyCell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_archive_rules::{Moment, Period, time};
 use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
 use pontoon_kv::{
-    Command, Database, EXPIRY_STREAM, Entry, Index, Machine, Proposal, Proposals, Reply,
+    Command, Database, EXPIRY_STREAM, Entry, Index, Machine, Proposal, Proposals, Reply, glob,
     trace::{Effect, KeyChange, Past},
 };
 use pontoon_migrate::copy::{STAGING_PREFIX, quoted};
-use pontoon_resp::cluster::{ShardId, SlotRange};
+use pontoon_resp::{
+    cluster::{ShardId, SlotRange},
+    parse_integer,
+};
 use pontoon_storage::StateStore;
 
 use super::{
@@ -20,6 +27,7 @@ use super::{
     ledger::{Ledger, Watchlist},
     record::{Image, Record},
     swap::Stamp,
+    usage::{self, Usage, UsedKey},
 };
 use crate::{
     archive::Archive,
@@ -47,6 +55,21 @@ pub(super) struct Tracker<'a> {
     pub(super) anonymous: u64,
     /// Whether any record has had a [fault](Record::fault).
     pub(super) has_faults: bool,
+    /// The `--skip` patterns that match no key in the ledger.
+    pub(super) unused_skips: Vec<&'a String>,
+    /// The selected writers that have taken a job from a queue.
+    workers: BTreeSet<Writer>,
+    /// The [groups](Stamp::group) of earlier undos, if those can be selected.
+    undone_groups: BTreeMap<i64, UndoneGroup>,
+}
+
+/// The swaps that have restored one group. They are taken back together, like a single write.
+#[derive(Default)]
+struct UndoneGroup {
+    /// One of the keys of the selected swaps.
+    member: Option<(Database, Bytes)>,
+    /// Set if one of the swaps isn't selected.
+    conflict: Option<String>,
 }
 
 /// A log entry that has been applied.
@@ -74,14 +97,6 @@ struct Request<'a> {
     past: &'a Arc<Mutex<Past>>,
 }
 
-/// What one request has done to a key that it has changed.
-#[derive(Default, Clone, Copy)]
-struct Usage {
-    is_consumed: bool,
-    is_incremented: bool,
-    has_departed: bool,
-}
-
 impl Tracker<'_> {
     pub(super) fn new(args: &UndoArgs, ledger: Ledger) -> Tracker<'_> {
         Tracker {
@@ -94,6 +109,9 @@ impl Tracker<'_> {
             writers: BTreeMap::new(),
             anonymous: 0,
             has_faults: false,
+            unused_skips: args.skip.iter().collect(),
+            workers: BTreeSet::new(),
+            undone_groups: BTreeMap::new(),
         }
     }
 
@@ -166,7 +184,7 @@ impl Tracker<'_> {
     ) -> Result<(), Failure> {
         let with = |effect: Effect| changes.iter().filter(move |change| change.effect == effect);
         let mut keys = Vec::new();
-        for ((database, key), usage) in usages(changes, self.args) {
+        for (database, key, usage) in usage::of_changes(changes) {
             if !key.starts_with(STAGING_PREFIX.as_bytes()) && !self.on_undo(request, database, key)? {
                 keys.push((database, key, usage));
             }
@@ -176,6 +194,7 @@ impl Tracker<'_> {
                 || with(Effect::Flush).any(|flush| self.filter.has_database(flush.database));
             self.anonymous += u64::from(has_changed);
         }
+        let filter = self.filter;
         let matches = self.matches(request);
         let mut has_flushed = false;
         for KeyChange { database, .. } in with(Effect::Flush) {
@@ -185,24 +204,28 @@ impl Tracker<'_> {
         let is_selected =
             matches && keys.iter().any(|(database, key, _)| self.filter.has_key(*database, key));
         if is_selected {
-            let only_deletes =
-                changes.iter().all(|change| !change.effect.is_write() || change.effect == Effect::Deletion);
-            self.select_all(request, &keys, only_deletes)?;
+            self.select_all(request, &mut keys, changes)?;
         } else {
-            for (database, key, _) in keys {
-                self.block(database, key, request.place, || request.blame("changed"))?;
+            for (database, key, _) in &keys {
+                self.block(*database, key, request.place, || request.blame("changed"))?;
             }
             for KeyChange { database, .. } in with(Effect::Sweep) {
                 self.block_database(machine, *database, request.place, matches, &|| {
                     request.blame("its database changed")
                 })?;
             }
-            // Someone who revokes a key that is already missing doesn't want it back.
-            for KeyChange { database, key, .. } in with(Effect::Unchanged) {
-                if request.labels.is_empty() && !(matches && self.filter.has_key(*database, key)) {
-                    self.block(*database, key, request.place, || request.blame("written without effect"))?;
-                }
+        }
+        if request.labels.is_empty() {
+            let is_own = |database, key: &[u8]| is_selected || matches && filter.has_key(database, key);
+            self.on_futile(request, changes, is_own)?;
+            if filter.has_writer(&request.writer)
+                && !self.workers.contains(&request.writer)
+                && usage::has_taken_job(&keys, &request.past.lock())?
+            {
+                self.workers.insert(request.writer.clone());
             }
+        } else if self.selects_undos() {
+            self.link_swap(request, &keys, is_selected)?;
         }
         if is_selected || has_flushed {
             self.selected += 1;
@@ -211,6 +234,75 @@ impl Tracker<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Notes what a request would have changed without the mistake. `is_own` says for which keys
+    /// the request is a part of the mistake.
+    fn on_futile(
+        &mut self,
+        request: &Request,
+        changes: &[KeyChange],
+        is_own: impl Fn(Database, &[u8]) -> bool,
+    ) -> Result<(), Failure> {
+        let mut futile = Vec::new();
+        let mut has_missed = false;
+        for KeyChange { database, key, effect } in changes {
+            let counts = match effect {
+                // Someone who revokes a key that is already missing doesn't want it back.
+                Effect::Unchanged => !is_own(*database, key),
+                Effect::Acknowledgement => true,
+                Effect::Miss => {
+                    self.ledger.get(*database, key)?.is_some_and(|record| record.image != Image::Missing)
+                        && request.read(*database, "EXISTS", key)? == Reply::Integer(0)
+                }
+                _ => false,
+            };
+            has_missed |= counts && *effect == Effect::Miss;
+            futile.extend(counts.then_some((*database, key)));
+        }
+        // A script that has given up might have written any of its keys.
+        if has_missed && !changes.iter().any(|change| change.effect.is_write()) {
+            for part in request.command.parts().iter().filter(|part| !part.is_read()) {
+                futile.extend(part.keys().map(|key| (part.database(), key)));
+            }
+        }
+        for (database, key) in futile {
+            if !is_own(database, key) {
+                self.block(database, key, request.place, || request.blame("written without effect"))?;
+            } else if let Some(mut record) = self.ledger.get(database, key)? {
+                // The faulty instance has finished a job whose record it had destroyed.
+                record.consumed.get_or_insert_with(|| request.blame("could repeat jobs: acknowledged"));
+                self.ledger.update(&record)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Joins the keys of an earlier undo's swap with those of the other swaps of its group.
+    fn link_swap(&mut self, request: &Request, keys: &[UsedKey], is_selected: bool) -> Result<(), Failure> {
+        let (Some(number), Some((database, key, _))) = (request.undone_group(), keys.first()) else {
+            return Ok(());
+        };
+        let group = self.undone_groups.entry(number).or_default();
+        if is_selected {
+            group.member.get_or_insert_with(|| (*database, (*key).clone()));
+        } else {
+            group.conflict.get_or_insert_with(|| request.blame("its group also has an unselected write"));
+        }
+        let Some((first_database, first_key)) = &group.member else { return Ok(()) };
+        let mut first = self.ledger.get(*first_database, first_key)?.expect("the key is selected");
+        first.conflict = first.conflict.or_else(|| group.conflict.clone());
+        self.ledger.update(&first)?;
+        if is_selected && let Some(record) = self.ledger.get(*database, key)? {
+            self.ledger.join(first.group, record)?;
+        }
+        Ok(())
+    }
+
+    /// Undos are selected only on request, or else repeating a command with a relative time would
+    /// put the damage back.
+    fn selects_undos(&self) -> bool {
+        self.filter.entry.is_some() || self.filter.command.iter().any(|name| name == UNDO_COMMAND)
     }
 
     /// Whether a request passes the filters, apart from those on its keys.
@@ -224,10 +316,8 @@ impl Tracker<'_> {
         let filter = self.filter;
         let has_command =
             |part: &Command| !part.is_read() && filter.has_command(part.name(), !labels.is_empty());
-        // Otherwise, repeating a command with a relative time would put the damage back.
-        let selects_undos = filter.entry.is_some() || filter.command.iter().any(|name| name == UNDO_COMMAND);
         applied.period.overlaps(*moment, *moment)
-            && (labels.is_empty() || selects_undos)
+            && (labels.is_empty() || self.selects_undos())
             && filter.has_entries(*moment, *moment)
             && filter
                 .entry
@@ -237,7 +327,7 @@ impl Tracker<'_> {
     }
 
     /// Recognizes the write that has restored a key to its image, and the one that has taken that
-    /// back. An undo that has restored any other state is an ordinary write.
+    /// back. An undo that has restored an older state is an ordinary write.
     fn on_undo(&mut self, request: &Request, database: Database, key: &Bytes) -> Result<bool, Failure> {
         let Some(&origin) = request.labels.get(key) else { return Ok(false) };
         let Some(mut record) = self.ledger.get(database, key)? else { return Ok(false) };
@@ -276,7 +366,8 @@ impl Tracker<'_> {
             record.conflict = record.conflict.or_else(|| fault.clone());
             fault
         } else {
-            return Ok(false);
+            // A narrower undo has only returned to a state whose writes this run has seen.
+            return Ok(origin > record.origin && record.undone_at.is_none() && !self.matches(request));
         };
         record.fault = fault.filter(|_| !self.args.force);
         self.has_faults |= record.fault.is_some();
@@ -295,25 +386,25 @@ impl Tracker<'_> {
         image::save(&mut self.ledger, request.past, clocks, database, key, progress)
     }
 
-    /// Adds the keys of a selected write to the ledger. They form a group, unless it `only_deletes`.
+    /// Adds the keys of a selected write to the ledger. They form a group, unless it only deletes.
     fn select_all(
         &mut self,
         request: &Request,
-        keys: &[(Database, &Bytes, Usage)],
-        only_deletes: bool,
+        keys: &mut [UsedKey],
+        changes: &[KeyChange],
     ) -> Result<(), Failure> {
-        let consumes = keys.iter().any(|(.., usage)| usage.is_consumed);
-        let mut has_created = false;
-        if consumes {
-            for (database, key, _) in keys {
-                let exists = read_past(&request.past.lock(), *database, &["EXISTS".into(), (*key).clone()])?;
-                has_created |= exists == Reply::Integer(0);
-            }
-        }
+        let effects = || changes.iter().map(|change| change.effect);
+        let is_undone_group = request.undone_group().is_some();
+        let only_deletes =
+            !is_undone_group && effects().all(|effect| !effect.is_write() || effect == Effect::Deletion);
+        usage::tie(keys, effects().any(|effect| effect == Effect::Sweep), &request.past.lock(), self.args)?;
+        // If the request itself takes the job, its group keeps both queues together.
+        let may_carry_job =
+            self.workers.contains(&request.writer) && effects().all(|effect| effect != Effect::Consumption);
         let mut group = None;
-        for &(database, key, mut usage) in keys {
-            // A script may have stored what it has taken in the new key.
-            usage.has_departed |= usage.is_consumed && has_created;
+        for &(database, key, mut usage) in &*keys {
+            usage.is_tied |= is_undone_group;
+            usage.may_hold_job = may_carry_job && usage.has_any(&[Effect::Push]);
             let record = self.select(request, database, key, usage)?;
             if !only_deletes && !record.is_detached(self.args) {
                 group = Some(self.ledger.join(group.unwrap_or(record.group), record)?);
@@ -370,22 +461,40 @@ impl Tracker<'_> {
                 let record = Record { conflict: fault.clone(), fault, ..new };
                 self.ledger.insert(&record, undone.as_ref())?;
                 self.watch(database, key)?;
+                self.unused_skips.retain(|pattern| !glob::matches(pattern.as_bytes(), key));
                 record
             }
         };
         let before = record.clone();
         // An undo reads keys only to check them, and hands out nothing.
-        if usage.is_consumed && request.labels.is_empty() || key == EXPIRY_STREAM {
+        if usage.has_any(&[Effect::Consumption]) && request.labels.is_empty() || key == EXPIRY_STREAM {
             record.consumed.get_or_insert_with(|| request.blame("could repeat jobs: consumed"));
         }
-        if usage.is_incremented {
+        if usage.increments > 0 && !self.stays_below_image(request, &record, usage)? {
             record.incremented.get_or_insert_with(|| request.blame("could repeat ids: raised by one"));
         }
-        record.is_source |= usage.has_departed;
+        // Restoring both queues would repeat the job, but restoring only this one would lose it.
+        if usage.may_hold_job && record.consumed.is_none() {
+            record.conflict.get_or_insert_with(|| request.blame("may hold a job from another queue: added"));
+        }
+        record.is_tied |= usage.is_tied;
         if record != before {
             store(&mut self.ledger, self.args, &mut record)?;
         }
         Ok(record)
+    }
+
+    /// Whether a counter has issued only ids up to its old value, as it does just after a flush.
+    /// Restoring it then prevents repeats, rather than causing them.
+    fn stays_below_image(&self, request: &Request, record: &Record, usage: Usage) -> Result<bool, Failure> {
+        let Some(old) = image::integer(&self.ledger, &record.image)? else { return Ok(false) };
+        let before = match request.read(record.database, "GET", &record.key)? {
+            Reply::Nil => Some(0),
+            Reply::Bytes(digits) => parse_integer(&digits),
+            _ => None,
+        };
+        Ok(!usage.is_rewritten()
+            && before.is_some_and(|before| before.saturating_add(usage.increments) <= old))
     }
 
     fn watch(&mut self, database: Database, key: &[u8]) -> Result<(), Failure> {
@@ -430,20 +539,6 @@ impl Tracker<'_> {
     }
 }
 
-/// Sums up a request's effects for each key that it has changed.
-fn usages<'a>(changes: &'a [KeyChange], args: &UndoArgs) -> BTreeMap<(Database, &'a Bytes), Usage> {
-    let has_swapped = changes.iter().any(|change| change.effect == Effect::Sweep);
-    let mut usages: BTreeMap<_, Usage> = BTreeMap::new();
-    for KeyChange { database, key, effect } in changes.iter().filter(|change| change.effect.is_write()) {
-        let usage = usages.entry((*database, key)).or_default();
-        usage.is_consumed |= *effect == Effect::Consumption;
-        usage.is_incremented |= *effect == Effect::Increment;
-        // A swapped key keeps its name, so `--skip` leaves both of its copies alone.
-        usage.has_departed |= *effect == Effect::Departure || has_swapped && !args.skips(key);
-    }
-    usages
-}
-
 /// Returns an entry's index and a request's position in it as one number.
 fn place(index: Index, position: usize) -> u64 {
     index.0.saturating_mul(Proposals::PROPOSALS_MAX as u64).saturating_add(position as u64)
@@ -458,6 +553,10 @@ fn block(
     reason: impl FnOnce() -> String,
 ) -> Result<(), Failure> {
     record.written_at = place;
+    // That's how a user confirms the repair of a wrong restore.
+    if args.skips(&record.key) {
+        record.fault = None;
+    }
     if record.undone_at.is_some() {
         return ledger.update(&record);
     }
@@ -471,6 +570,17 @@ fn store(ledger: &mut Ledger, args: &UndoArgs, record: &mut Record) -> Result<()
 }
 
 impl Request<'_> {
+    /// Executes a read of one key on the state before the request.
+    fn read(&self, database: Database, name: &'static str, key: &Bytes) -> Result<Reply, Failure> {
+        read_past(&self.past.lock(), database, &[name.into(), key.clone()])
+    }
+
+    /// The [group](Stamp::group) of a swap, if that has several keys.
+    fn undone_group(&self) -> Option<i64> {
+        let group = Stamp::of(self.command)?.group;
+        (group != 0 && !self.labels.is_empty()).then_some(group)
+    }
+
     /// Says who did something to a key, when, and with which command.
     fn blame(&self, verb: &str) -> String {
         let mut writes = self.command.parts().iter().filter(|part| !part.is_read());

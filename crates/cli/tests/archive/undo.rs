@@ -244,7 +244,7 @@ fn removals_without_effect_and_pops_by_hand_are_conflicts() {
     ask_all(&mut client, "SADD admins ann bob, HSET keys a 1, SET token 1, RPUSH idle a, RPUSH jobs a b");
     let since = scene.now();
     let mut bad = proxy.connect();
-    ask_all(&mut bad, "DEL admins, DEL keys, DEL token, DEL idle, LREM idle 0 a");
+    ask_all(&mut bad, "DEL admins, DEL keys, DEL token, DEL idle, DEL idle");
     ask_all(&mut bad, "MULTI, LRANGE jobs 0 0, LTRIM jobs 1 -1, EXEC");
     ask_all(&mut client, "SREM admins bob, MULTI, HDEL keys a, SET other 1, EXEC, GETDEL token, LPOP idle");
     let ended = scene.undo(&since, &["--proxy", &scene.id_of(&proxy), "--apply"]);
@@ -292,7 +292,7 @@ fn nothing_is_changed_without_a_live_archive_unless_forced() {
 
     let flags = ["--key", "[^m]*", "--wait", "1s"];
     let dry = scene.undo(&since, &flags);
-    dry.expect(1, &["is the archiver running?"]);
+    dry.expect(1, &["is the archiver running?", &format!("selected with --since {since}: ")]);
     assert_eq!(Vec::from_iter(conflicts(&dry)), ["0 back", "0 from", "0 gone", "0 s", "0 to"]);
     let until = ["--until", &until];
     scene.undo(&since, &[&flags[..], &until].concat()).expect(1, &["this plan can't be applied"]);
@@ -345,16 +345,16 @@ fn an_encrypted_archive_is_followed_across_a_split() {
     send_each(&mut scene.cluster.connect(1), 0..100, "SET k# old");
     scene.cluster.connect(1).ask("ACL SETUSER billing on >secret ~* +@all");
     let since = scene.now();
-    send_each(&mut scene.cluster.connect(1), 0..50, "GETSET k# bad");
+    send_each(&mut scene.cluster.connect(1), 0..50, "MSET k# bad");
     scene.cluster.split(1, 8192, &[2]);
     let proxy = Proxy::start(&scene.cluster, &[]);
     let mut client = proxy.connect();
     ask_all(&mut client, "AUTH billing secret");
-    send_each(&mut client, 40..100, "GETSET k# worse");
+    send_each(&mut client, 40..100, "MSET k# worse");
     send_each(&mut client, 0..10, "SET k# good");
     wait_until("the new shard", || scene.archive.run("history", &[]).stdout.contains("Shard 8192 of the"));
 
-    let flags = ["--command", "getset", "--apply", "--identity-file", file.to_str().unwrap()];
+    let flags = ["--command", "mset", "--apply", "--identity-file", file.to_str().unwrap()];
     scene.undo(&since, &flags).expect(2, &["restored: 90,", "conflicts: 10,"]);
     let value = |number| bulk(if number < 10 { "good" } else { "old" });
     assert_eq!(send_each(&mut client, 0..100, "GET k#"), Vec::from_iter((0..100).map(value)));

@@ -160,6 +160,11 @@ fn a_wrong_restore_that_someone_has_built_on_fails_every_run() {
         assert_eq!([client.ask("GET text"), client.ask("SCARD admins")], [bulk("older"), Reply::Integer(2)]);
     }
     scene.undo(&since, &[&flags[..], &["--force"]].concat()).expect(0, &["already as before: 2"]);
+    let confirmed = [&flags[..], &["--skip", "admins"]].concat();
+    scene.undo(&since, &confirmed).expect(1, &["failed: 2"]);
+    ask_all(&mut client, "SREM admins bob");
+    scene.undo(&since, &confirmed).expect(0, &["failed: 0"]);
+    assert_eq!(client.ask("SMEMBERS admins"), array(&["ann"]));
 }
 
 #[test]
@@ -202,6 +207,24 @@ fn a_group_that_changes_between_its_swaps_is_taken_back() {
     ask_all(&mut client, "APPEND key !, SELECT 0");
     undo.finish().expect(2, &["conflicts: 2,", "failed: 0"]);
     assert_eq!(client.ask("GET key"), bulk("second"));
+}
+
+#[test]
+fn a_group_of_several_pages_has_a_copy_of_each_value_at_every_step() {
+    let scene = Scene::start(Cluster::start(1, &[]), &[]);
+    let mut client = scene.cluster.connect(1);
+    send_each(&mut client, 0..1100, "SET user:# 1");
+    let since = scene.now();
+    send_each(&mut client, 0..1100, "BATCH 2 3 RENAME user:# acct:# 3 SADD index #");
+    let mut undo = Stepped::start(&scene, &since, &FLAGS);
+    while undo.advance(Some(SWAP)) {
+        assert!(!send_each(&mut client, 0..1100, "EXISTS user:# acct:#").contains(&Reply::Integer(0)));
+    }
+    undo.undo.join().unwrap().expect(0, &["restored: 1100, deleted: 1101,"]);
+
+    // Its swaps are one group for a later undo too.
+    ask_all(&mut client, "SADD index new");
+    scene.undo(&since, &["--command", "undo", "--apply"]).expect(2, &["restored: 0, deleted: 0,"]);
 }
 
 #[test]

@@ -133,7 +133,10 @@ fn undo_keeps_the_effect_of_every_write_command_or_leaves_its_key_alone() {
 
     let since = scene.now();
     let right = read_all(&mut good, &cases, "k");
-    bad.pipeline(&requests(&|case| case.damage(&values)));
+    // Once the faulty client has taken a job, any queue that it adds to is a conflict.
+    let (same, others): (Vec<_>, Vec<_>) =
+        cases.iter().partition(|case| matches!(case.mistake, Mistake::SameCommand));
+    bad.pipeline(&Vec::from_iter(others.iter().chain(&same).flat_map(|case| case.damage(&values))));
     let damaged = read_all(&mut good, &cases, "k");
     let replies = good.pipeline(&commands("k"));
     let written = read_all(&mut good, &cases, "k");

@@ -29,8 +29,9 @@ const SCRIPT: &str = "local results = {} for i, line in ipairs(ARGV) do local wo
     results[i] = type(reply) == 'table' and reply.err and -1 or reply and 1 or 0 end return results";
 
 const POPS: [&str; 4] = ["LPOP", "SPOP", "ZPOPMIN", "XREADGROUP"];
-/// The other commands that hand out what they remove. `GET` and `HGETALL` precede a `DEL`.
-const TAKERS: [&str; 4] = ["LTRIM", "ZREMRANGEBYRANK", "GET", "HGETALL"];
+/// The other commands that hand out what they change. `GET` and `HGETALL` precede a `DEL`.
+const TAKERS: [&str; 5] = ["LTRIM", "ZREMRANGEBYRANK", "GET", "HGETALL", "GETSET"];
+const PUSHES: [&str; 4] = ["RPUSH", "ZADD", "XADD", "XGROUP"];
 
 /// A key that the bad proxy has changed.
 #[derive(Default)]
@@ -40,8 +41,8 @@ struct Damaged {
     is_contested: bool,
     is_consumed: bool,
     is_counter: bool,
-    /// Whether its data may have moved to another key.
-    is_source: bool,
+    /// Whether it holds back its group even as a counter or a skipped key.
+    is_tied: bool,
 }
 
 /// The flags of the undo.
@@ -57,6 +58,8 @@ struct Model {
     flags: Flags,
     damaged: BTreeMap<Key, Damaged>,
     groups: usize,
+    /// Whether the bad proxy has taken a job from a queue.
+    has_taken_job: bool,
 }
 
 /// Commands for one database, each with the keys that it may change.
@@ -86,6 +89,7 @@ fn run(seed: u64) {
         flags,
         damaged: BTreeMap::new(),
         groups: 0,
+        has_taken_job: false,
     };
     for key in &keys {
         if !rng.one_in(5) {
@@ -106,6 +110,10 @@ fn run(seed: u64) {
     }
     let left: BTreeMap<Key, String> = keys.iter().map(|key| (*key, model.value(*key))).collect();
 
+    // A pattern that matches nothing is an error.
+    if !model.damaged.keys().any(|key| model.flags.skips(*key)) {
+        model.flags.skipped = None;
+    }
     let skip = model.flags.skipped.map(|digit| format!("--skip=*{digit}"));
     let mut flags = vec!["--proxy", &bad_id, "--apply"];
     flags.extend(skip.as_deref().into_iter().chain(model.flags.allows_repeats.then_some("--allow-repeats")));
@@ -178,6 +186,9 @@ fn run(seed: u64) {
             None => assert!(found == left[&key] && !is_listed, "unrelated: {context}"),
             Some(_) if model.flags.skips(key) => {
                 assert!(found == left[&key] && !is_listed, "skipped: {context}")
+            }
+            Some(damaged) if damaged.has_come_and_gone(&left[&key]) && !model.flags.allows_repeats => {
+                assert!(found.is_empty() && !is_listed, "gone again: {context}");
             }
             Some(Damaged { group, .. }) if contested.contains(group) => {
                 assert!(found == left[&key] && is_listed, "contested: {context}");
@@ -304,6 +315,10 @@ impl Request {
                         commands: [vec![raise], Request::set(key).commands].concat(),
                     };
                 }
+                (20, 1) => [format!("HINCRBY {name} counter 1"), format!("HSET {name} f0 {}", rng.next())]
+                    .map(on_key)
+                    .concat(),
+                (20, 0) => on_key(format!("GETSET {name} {}", rng.next())),
                 _ => grow(rng, key),
             });
         }
@@ -335,6 +350,16 @@ impl Request {
     }
 }
 
+impl Damaged {
+    /// Whether the key is missing as before, and left alone only because it may have handed out something.
+    fn has_come_and_gone(&self, now: &str) -> bool {
+        self.before.is_empty()
+            && now.is_empty()
+            && !self.is_contested
+            && (self.is_consumed || self.is_counter)
+    }
+}
+
 impl Flags {
     fn skips(&self, key: Key) -> bool {
         self.skipped == Some(key.1 % 10)
@@ -348,7 +373,7 @@ impl Flags {
     /// Whether a key is left alone without holding back any other.
     fn detaches(&self, key: Key, damaged: &Damaged) -> bool {
         let is_loose = self.skips(key) || damaged.is_counter && !damaged.is_consumed;
-        is_loose && !damaged.is_source && self.leaves_alone(key, damaged)
+        is_loose && !damaged.is_tied && self.leaves_alone(key, damaged)
     }
 }
 
@@ -374,14 +399,25 @@ impl Model {
             let is_changed = self.revision(key) != revision;
             if is_bad && is_changed {
                 changed.push((key, value));
-            } else if !is_bad && let Some(damaged) = self.damaged.get_mut(&key) {
+            } else if is_bad && let Some(damaged) = self.damaged.get_mut(&key) {
+                damaged.is_consumed |= commands_of(key).any(|(name, ..)| name == "ZREM");
+            } else if let Some(damaged) = self.damaged.get_mut(&key) {
                 let counts =
                     |name: &str| !POPS.contains(&name) && !["SETNX", "GET", "HGETALL"].contains(&name);
                 damaged.is_contested |=
                     is_changed || is_flush || commands_of(key).any(|(name, ..)| counts(name));
             }
         }
-        let has_created = changed.iter().any(|(_, value)| value.is_empty());
+        let runs = |key: Key, names: &[&str]| commands_of(key).any(|(name, ..)| names.contains(&name));
+        let consumes = |key: Key| runs(key, &POPS) || runs(key, &TAKERS);
+        let gains = |key: Key| {
+            commands_of(key).any(|(name, line, first, _)| match name {
+                "DEL" | "PEXPIREAT" => false,
+                "RENAME" | "MOVE" => first != key,
+                _ => !line.ends_with(" counter 1"),
+            })
+        };
+        let may_carry_job = self.has_taken_job && !changed.iter().any(|(key, _)| consumes(*key));
         let only_deletes = changed.iter().all(|(key, _)| commands_of(*key).all(|(name, ..)| name == "DEL"));
         for (key, before) in changed.iter().cloned() {
             self.groups += 1;
@@ -390,14 +426,17 @@ impl Model {
                 group: self.groups,
                 ..Damaged::default()
             });
-            for (name, line, first, has_found) in commands_of(key) {
-                let consumes = POPS.contains(&name) && has_found || TAKERS.contains(&name);
-                damaged.is_consumed |= consumes;
-                damaged.is_counter |= line.ends_with(" counter 1");
-                damaged.is_source |=
-                    consumes && has_created || ["RENAME", "MOVE"].contains(&name) && first == key;
-            }
+            let counts = commands_of(key).any(|(_, line, ..)| line.ends_with(" counter 1"));
+            let mut gainers = changed.iter().filter(|(other, _)| *other != key && gains(*other));
+            damaged.is_consumed |= consumes(key);
+            damaged.is_counter |= counts;
+            damaged.is_contested |= may_carry_job && runs(key, &PUSHES) && !damaged.is_consumed;
+            damaged.is_tied |= runs(key, &["RENAME", "MOVE"])
+                || counts && gains(key) && !self.flags.skips(key)
+                || gainers.any(|(_, old)| consumes(key) || runs(key, &["DEL"]) && !old.starts_with("string"));
         }
+        let is_queue = |old: &str| ["list", "set", "zset", "stream"].iter().any(|kind| old.starts_with(kind));
+        self.has_taken_job |= changed.iter().any(|(key, old)| consumes(*key) && is_queue(old));
         let mut tied = BTreeSet::new();
         for (key, damaged) in &mut self.damaged {
             if self.flags.detaches(*key, damaged) {

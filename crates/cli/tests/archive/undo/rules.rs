@@ -72,13 +72,10 @@ fn a_shared_counter_doesnt_tie_writes_together() {
 #[test]
 fn a_skipped_key_stays_as_it_is_and_holds_nothing_back() {
     let mut clients = Clients::start("MSET session:1 1 cart:1 1 stock 1, RPUSH jobs a b");
-    ask_all(
-        &mut clients.bad,
-        "MULTI, DEL session:1, SET cart:1 2, EXEC, MULTI, LPOP jobs, SET stock 2, EXEC",
-    );
+    ask_all(&mut clients.bad, "MULTI, DEL session:1, SET cart:1 2, EXEC, MULTI, LPOP jobs, DEL stock, EXEC");
     ask_all(&mut clients.bad, "SWAPDB 0 1");
     let skip = ["--apply", "--skip", "session:*", "--skip", "jobs"];
-    clients.undo(&skip).expect(0, &["restored: 2, deleted: 2,", "skipped: 3,"]);
+    clients.undo(&skip).expect(0, &["restored: 2, deleted: 1,", "skipped: 3,"]);
     clients.undo(&[&skip[..], &["--force"]].concat()).expect(0, &["restored: 0,", "skipped: 3,"]);
     assert_eq!(clients.good.ask("MGET cart:1 stock"), array(&["1", "1"]));
     assert_eq!(clients.good.ask("EXISTS session:1 jobs"), Reply::Integer(0));
@@ -92,8 +89,118 @@ fn a_key_that_is_left_alone_holds_back_the_only_copy_of_its_data() {
     let ended = clients.undo(&["--apply", "--skip", "old:*"]);
     ended.expect(2, &["restored: 0, deleted: 0,", "changed together with"]);
     assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 new:0", "0 new:1", "0 new:3", "1 moved"]);
-    clients.undo(&["--apply", "--skip", "old:*", "--force"]).expect(2, &["restored: 2, deleted: 2,"]);
+    clients
+        .undo(&["--apply", "--skip", "old:*", "--force"])
+        .expect(2, &["restored: 2, deleted: 2,", "skip all of those keys"]);
     assert_eq!(clients.good.ask("EXISTS new:1 new:2 new:3 ids moved"), Reply::Integer(5));
+}
+
+#[test]
+fn a_skipped_key_holds_back_any_key_that_it_may_have_exchanged_data_with() {
+    let mut clients = Clients::start(
+        "SET old:1 a, SADD old:2 a, SADD new:2 x, ZADD old:3 1 a, RPUSH new:3 x, RPUSH new:4 a, SET other 1",
+    );
+    ask_all(&mut clients.bad, "MULTI, SET new:1 a, DEL old:1, EXEC, MULTI, SREM old:2 a, SADD new:2 a, EXEC");
+    ask_all(&mut clients.bad, "MULTI, ZPOPMIN old:3, RPUSH new:3 a, EXEC, RENAME new:4 old:4, DEL other");
+    let ended = clients.undo(&["--apply", "--skip", "old:*"]);
+    ended.expect(2, &["restored: 1, deleted: 0,"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 new:1", "0 new:2", "0 new:3", "0 new:4"]);
+}
+
+#[test]
+fn a_skip_that_matches_nothing_changes_nothing() {
+    let mut clients = Clients::start("MSET session:1 1 apikey:1 1");
+    ask_all(&mut clients.bad, "FLUSHDB");
+    clients.undo(&["--apply", "--skip", "session:*,apikey:*"]).expect(1, &["matches none of the keys"]);
+    assert_eq!(clients.good.ask("DBSIZE"), Reply::Integer(0));
+}
+
+#[test]
+fn a_record_with_a_version_holds_back_its_group_but_a_counter_with_a_ttl_doesnt() {
+    let mut clients = Clients::start("HSET a balance 100 version 1, HSET b balance 100, MSET hits 1 c 1");
+    ask_all(
+        &mut clients.bad,
+        "MULTI, HINCRBY a balance -50, HINCRBY a version 1, HINCRBY b balance 50, EXEC",
+    );
+    ask_all(&mut clients.bad, "MULTI, INCR hits, EXPIRE hits 9999, SET c 2, EXEC");
+    clients.undo(&["--apply"]).expect(2, &["restored: 1,"]);
+    assert_eq!([clients.good.ask("HGET b balance"), clients.good.ask("GET c")], [bulk("150"), bulk("1")]);
+}
+
+#[test]
+fn a_counter_that_has_started_over_is_restored_until_it_passes_its_old_value() {
+    let mut clients = Clients::start("MSET low 2 high 2");
+    ask_all(&mut clients.bad, "FLUSHDB, INCR low, INCR low, INCR high, MULTI, INCR high, INCR high, EXEC");
+    clients.undo(&["--apply"]).expect(2, &["restored: 1,", "handed out: 1,"]);
+    assert_eq!(clients.good.ask("MGET low high"), array(&["2", "3"]));
+}
+
+#[test]
+fn a_job_that_was_finished_after_its_record_was_destroyed_stays_finished() {
+    let mut clients = Clients::start("RPUSH active a, ZADD unacked 1 a, MSET lock:own 1 lock:other 1 data 1");
+    ask_all(&mut clients.bad, "FLUSHDB, LREM active 1 a, MULTI, ZREM unacked a, SET done 1, EXEC");
+    let release = "if redis.call('GET', KEYS[1]) then redis.call('DEL', KEYS[1]) end";
+    assert_eq!(clients.bad.call(&["EVAL", release, "1", "lock:own"]), Reply::Nil);
+    assert_eq!(clients.good.call(&["EVAL", release, "1", "lock:other"]), Reply::Nil);
+    let ended = clients.undo(&["--apply"]);
+    ended.expect(2, &["restored: 1, deleted: 1,"]);
+    assert_eq!(Vec::from_iter(listed(&ended, &["consumed"])), ["0 active", "0 lock:own", "0 unacked"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 lock:other"]);
+}
+
+#[test]
+fn a_job_that_has_moved_in_two_requests_is_not_lost() {
+    let mut clients = Clients::start("RPUSH jobs a, HSET user name ann");
+    ask_all(&mut clients.bad, "RPUSH junk x, LPOP jobs, ZADD retries 1 a, HSET user name bad");
+    for flags in [&["--apply"][..], &["--apply", "--skip", "jobs"]] {
+        let ended = clients.undo(flags);
+        ended.expect(2, &["may hold a job"]);
+        assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 retries"]);
+    }
+    assert_eq!(clients.good.ask("HGET user name"), bulk("ann"));
+    assert_eq!(
+        [clients.good.ask("ZCARD retries"), clients.good.ask("LLEN junk")],
+        [1, 0].map(Reply::Integer)
+    );
+}
+
+#[test]
+fn a_key_that_has_come_and_gone_needs_no_attention() {
+    let mut clients = Clients::start("SET price 1");
+    ask_all(&mut clients.bad, "SET price 2, SET lock a, GETDEL lock, INCR rate, DEL rate");
+    clients.undo(&["--apply"]).expect(0, &["restored: 1,", "already as before: 2,"]);
+}
+
+#[test]
+fn an_undo_can_be_widened() {
+    let mut clients = Clients::start("MSET a good b good");
+    ask_all(&mut clients.bad, "MSET a bad b bad");
+    let later = clients.scene.now();
+    ask_all(&mut clients.bad, "SET a worse");
+    clients.scene.undo(&later, &["--key", "a", "--apply"]).expect(0, &["restored: 1,"]);
+    clients.undo(&["--apply"]).expect(0, &["restored: 2,"]);
+    assert_eq!(clients.good.ask("MGET a b"), array(&["good", "good"]));
+}
+
+#[test]
+fn the_undo_of_a_move_is_never_half_undone() {
+    let mut clients = Clients::start("SET moved only");
+    ask_all(&mut clients.bad, "MOVE moved 1");
+    clients.undo(&["--apply"]).expect(0, &["restored: 1, deleted: 1,"]);
+    for database in ["0", "1"] {
+        let flags = ["--command", "undo", "--database", database, "--apply"];
+        clients.scene.undo(&clients.since, &flags).expect(2, &["has an unselected write"]);
+    }
+    assert_eq!(clients.good.ask("GET moved"), bulk("only"));
+}
+
+#[test]
+fn a_missing_permission_is_an_error_rather_than_a_conflict() {
+    let mut clients = Clients::start("XADD s * a 1, ACL SETUSER operator on >secret ~* +@all -xinfo");
+    ask_all(&mut clients.bad, "XADD s * a 2");
+    let mut command = clients.scene.command(&clients.since, &["--key", "s", "--apply"]);
+    command.envs([("PONTOON_USER", "operator"), ("PONTOON_PASSWORD", "secret")]);
+    Ended::of(&mut command).expect(1, &["cannot check whether a key has changed", "xinfo"]);
 }
 
 #[test]
