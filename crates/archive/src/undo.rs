@@ -10,11 +10,13 @@
 
 mod check;
 mod cluster;
+mod counter;
 mod follower;
 mod image;
 mod ledger;
 mod record;
 mod report;
+mod request;
 mod round;
 mod rules;
 mod scope;

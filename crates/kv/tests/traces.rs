@@ -65,6 +65,8 @@ fn errors_empty_pops_and_failed_conditions_dont_count() {
         ("SETNX s 1, SET s 1 NX, SET missing 1 XX, MSETEX 1 s 1 NX, HSETNX h f 1, RPUSHX missing a", ""),
         ("LPOP missing, RPOPLPUSH missing l, BZPOPMIN missing 0, XREADGROUP GROUP g c STREAMS x >", ""),
         ("ZRANGEBYSCORE z 7 8, ZREMRANGEBYSCORE z 7 8, LRANGE missing 0 9, LTRIM missing 10 -1", ""),
+        ("XREADGROUP GROUP g c STREAMS x 0, XAUTOCLAIM x g d 0 0, XCLAIM x g e 0 1-1", ""),
+        ("SETNX new 1", "Claim new, Write new"),
         ("BLPOP missing l 0", "Consumption l"),
     ]);
 }

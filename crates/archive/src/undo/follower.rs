@@ -9,9 +9,10 @@ use pontoon_storage::{StateStore, new_cluster::Restoring};
 
 use super::{
     image::Clocks,
+    request::Applied,
     scope::Scope,
     tail::{Continuation, Tail},
-    tracker::{Applied, Tracker},
+    tracker::Tracker,
 };
 use crate::{
     archive::Archive,

@@ -27,7 +27,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 /// A longer key is shortened in the store's keys.
 const NAME_BYTES_MAX: usize = 200;
 /// Maximum number of records in a [`Page`].
-const PAGE_RECORDS_MAX: usize = 1000;
+pub(super) const PAGE_RECORDS_MAX: usize = 1000;
 
 const RECORD: u8 = b'k';
 const MEMBER: u8 = b'g';

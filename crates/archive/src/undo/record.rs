@@ -17,6 +17,7 @@ pub(super) struct Record {
     pub(super) image: Image,
     /// That state's expiry, in Unix milliseconds.
     pub(super) expiry_ms: Option<u64>,
+    pub(super) turn: Turn,
     /// The first write that restoring the key must not override, which is usually someone else's.
     pub(super) conflict: Option<String>,
     /// The first event that may have handed out some of the key's data.
@@ -53,6 +54,20 @@ pub(super) enum Image {
     Unreadable(String),
 }
 
+/// When an image is restored. A worker takes a job as soon as its queue is back, and drops it if
+/// the job's own keys are still missing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Turn {
+    Data,
+    /// Sets, sorted sets and streams.
+    OtherQueues,
+    Lists,
+}
+
+impl Turn {
+    pub(super) const ALL: [Turn; 3] = [Turn::Data, Turn::OtherQueues, Turn::Lists];
+}
+
 /// The decision about a key. In a dry run, it's what would be done.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
@@ -85,6 +100,7 @@ impl Record {
             origin,
             image,
             expiry_ms,
+            turn: Turn::Data,
             conflict: None,
             consumed: None,
             incremented: None,
@@ -145,6 +161,7 @@ impl Record {
             number(self.origin),
             image(&self.image),
             self.expiry_ms.map_or(Reply::Nil, number),
+            number(self.turn as u64),
             self.conflict.as_deref().map_or(Reply::Nil, text),
             self.consumed.as_deref().map_or(Reply::Nil, text),
             self.incremented.as_deref().map_or(Reply::Nil, text),
@@ -184,6 +201,7 @@ impl Record {
             origin,
             image,
             expiry_ms,
+            turn,
             conflict,
             consumed,
             incremented,
@@ -207,6 +225,7 @@ impl Record {
             origin: number(origin)?,
             image: decode_image(image)?,
             expiry_ms: number(expiry_ms),
+            turn: *Turn::ALL.get(usize::try_from(number(turn)?).ok()?)?,
             conflict: text(conflict),
             consumed: text(consumed),
             incremented: text(incremented),

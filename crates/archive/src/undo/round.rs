@@ -17,8 +17,8 @@ use pontoon_migrate::copy::{Pending, Staging, Words, on_key};
 use super::{
     cluster::{Cluster, Live, Route},
     follower::Follower,
-    ledger::{Cursor, Ledger},
-    record::{Image, Outcome, Record},
+    ledger::{Cursor, Ledger, PAGE_RECORDS_MAX},
+    record::{Image, Outcome, Record, Turn},
     swap::{Stamp, Swap, Verdict, Version},
     tracker::Tracker,
 };
@@ -98,39 +98,73 @@ impl<'a, 't> Round<'a, 't> {
         // These streams come first, because they record the overdue timers that the round restores.
         for database in Database::all() {
             if let Some(stream) = self.task.ledger().get(database, EXPIRY_STREAM.as_bytes())? {
-                self.pass(Cursor::group(stream.group))?;
+                self.pass(|| Cursor::group(stream.group))?;
             }
         }
         self.progress.set(0);
         self.has_open = false;
-        self.pass(Cursor::all())?;
+        self.pass(Cursor::all)?;
         Ok(self.has_open)
     }
 
-    fn pass(&mut self, mut cursor: Cursor) -> Result<(), Failure> {
-        while let Some(mut page) = self.task.ledger().page(&mut cursor)? {
-            if page.is_continued {
-                cursor.pass_group(page.records[0].group);
-                self.pass_large(page.records[0].group)?;
-                continue;
+    /// Decides about each group in the last [`Turn`] of its keys.
+    fn pass(&mut self, start: impl Fn() -> Cursor) -> Result<(), Failure> {
+        // The keys of a queue are collected, so that its workers can hardly write in between.
+        let mut batch = Vec::new();
+        for turn in Turn::ALL {
+            let mut cursor = start();
+            while let Some(page) = self.task.ledger().page(&mut cursor)? {
+                if page.is_continued {
+                    let group = page.records[0].group;
+                    cursor.pass_group(group);
+                    if self.turn_of_large(group)? == turn {
+                        self.pass_batch(&mut batch)?;
+                        self.pass_large(group)?;
+                    }
+                    continue;
+                }
+                for group in page.records.chunk_by(|a, b| a.group == b.group) {
+                    if group.iter().map(|record| record.turn).max() == Some(turn) {
+                        batch.extend(group.iter().filter(|record| record.is_open()).cloned());
+                    }
+                }
+                if batch.len() >= PAGE_RECORDS_MAX {
+                    self.pass_batch(&mut batch)?;
+                }
             }
-            self.progress.advance(page.records.len() as u64);
-            page.records.retain(Record::is_open);
-            self.decide(&mut page.records)?;
-            self.store(&mut page.records)?;
+            if turn != Turn::OtherQueues {
+                self.pass_batch(&mut batch)?;
+            }
         }
         Ok(())
     }
 
-    /// Decides about a group that spans pages. It's read once for each [`Impact`], so that no moved
-    /// value is lost wherever the group stops.
+    /// Decides about whole groups, and empties the batch.
+    fn pass_batch(&mut self, batch: &mut Vec<Record>) -> Result<(), Failure> {
+        self.progress.advance(batch.len() as u64);
+        self.decide(batch)?;
+        self.store(&mut mem::take(batch))
+    }
+
+    fn turn_of_large(&mut self, group: u64) -> Result<Turn, Failure> {
+        let mut cursor = Cursor::group(group);
+        let mut last = Turn::Data;
+        while let Some(page) = self.task.ledger().page(&mut cursor)? {
+            last = page.records.iter().map(|record| record.turn).fold(last, Turn::max);
+        }
+        Ok(last)
+    }
+
+    /// Decides about a group that spans pages. It goes through the group for each [`Impact`], so
+    /// that no moved value is lost wherever the group stops.
     fn pass_large(&mut self, group: u64) -> Result<(), Failure> {
         let mut obstacle = self.check_large(group)?;
-        for impact in [Impact::Creates, Impact::Overwrites, Impact::Deletes] {
+        let steps = [Impact::Creates, Impact::Overwrites].map(|impact| Turn::ALL.map(|turn| (impact, turn)));
+        for step in steps.into_iter().flatten().chain([(Impact::Deletes, Turn::Data)]) {
             let mut cursor = Cursor::group(group);
             while let Some(page) = self.task.ledger().page(&mut cursor)? {
                 let mut records = page.records;
-                records.retain(|record| record.is_open() && Impact::of(record) == impact);
+                records.retain(|record| record.is_open() && (Impact::of(record), record.turn) == step);
                 self.progress.advance(records.len() as u64);
                 if let Some(outcome) = &obstacle {
                     records.iter_mut().for_each(|record| self.hold(record, outcome));
@@ -196,7 +230,7 @@ impl<'a, 't> Round<'a, 't> {
         Ok(())
     }
 
-    /// Decides about open records, which are in the order of their groups.
+    /// Decides about open records, of which those of one group are adjacent.
     fn decide(&mut self, records: &mut [Record]) -> Result<(), Failure> {
         for group in records.chunk_by_mut(|a, b| a.group == b.group) {
             let mut obstacle = group.iter().find_map(|record| self.obstacle(record));
@@ -350,7 +384,7 @@ impl<'a, 't> Round<'a, 't> {
         records: &mut [Record],
         swaps: &mut Swaps,
     ) -> Result<(), Failure> {
-        members.sort_by_key(|(at, _)| Impact::of(&records[*at]));
+        members.sort_by_key(|(at, _)| (Impact::of(&records[*at]), records[*at].turn));
         let group = records[members[0].0].group;
         let group = match self.task {
             Task::Restore(ref tracker) if tracker.ledger.size(group)? == 1 => 0,

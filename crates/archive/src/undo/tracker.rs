@@ -9,32 +9,29 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use pontoon_archive_rules::{Moment, Period, time};
-use pontoon_cli_support::terminal::{failure::Failure, progress::Progress};
+use pontoon_archive_rules::{Moment, time};
+use pontoon_cli_support::terminal::failure::Failure;
 use pontoon_kv::{
-    Command, Database, EXPIRY_STREAM, Entry, Index, Machine, Proposal, Proposals, Reply, glob,
-    trace::{Effect, KeyChange, Past},
+    Command, Database, EXPIRY_STREAM, Index, Machine, Proposal, Proposals, Reply, glob,
+    trace::{Effect, KeyChange},
 };
 use pontoon_migrate::copy::{STAGING_PREFIX, quoted};
-use pontoon_resp::{
-    cluster::{ShardId, SlotRange},
-    parse_integer,
-};
+use pontoon_resp::cluster::{ShardId, SlotRange};
 use pontoon_storage::StateStore;
 
 use super::{
-    image::{self, Clocks},
+    counter, image,
     ledger::{Ledger, Watchlist},
-    record::{Image, Record},
+    record::{Image, Record, Turn},
+    request::{Applied, Request},
     swap::Stamp,
     usage::{self, Usage, UsedKey},
 };
 use crate::{
-    archive::Archive,
     args::{FilterArgs, UNDO_COMMAND, UndoArgs},
     history::{
         flushes::Flushes,
-        writer::{Names, Sender, Writer, labels, read_past},
+        writer::{Names, Writer, labels, read_past},
     },
     restore::not_applied,
 };
@@ -70,31 +67,6 @@ struct UndoneGroup {
     member: Option<(Database, Bytes)>,
     /// Set if one of the swaps isn't selected.
     conflict: Option<String>,
-}
-
-/// A log entry that has been applied.
-pub(super) struct Applied<'a> {
-    pub(super) archive: &'a Archive,
-    pub(super) entry: &'a Entry,
-    pub(super) proposals: &'a [(Proposal, Sender)],
-    /// The entries whose writes can be selected.
-    pub(super) period: &'a Period,
-    pub(super) clocks: &'a Clocks,
-    pub(super) progress: &'a Progress,
-}
-
-/// A request that has affected keys.
-struct Request<'a> {
-    applied: &'a Applied<'a>,
-    moment: Moment,
-    /// The entry's index and the request's position in it, as one number.
-    place: u64,
-    command: &'a Command,
-    writer: Writer,
-    /// Empty unless an undo has sent the request.
-    labels: BTreeMap<&'a Bytes, u64>,
-    /// The state before the request.
-    past: &'a Arc<Mutex<Past>>,
 }
 
 impl Tracker<'_> {
@@ -172,8 +144,20 @@ impl Tracker<'_> {
                 record.consumed.get_or_insert_with(|| format!("its timer fired at {}", time()));
             }
             self.ledger.update(&record)?;
+            if record.undone_at.is_some() {
+                self.keep_fired_timers(database)?;
+            }
         }
         self.block(database, EXPIRY_STREAM.as_bytes(), place, || format!("recorded a timer at {}", time()))
+    }
+
+    /// Keeps even `--force` from discarding the record of a timer that an undo has revived, because
+    /// that timer won't be revived again.
+    fn keep_fired_timers(&mut self, database: Database) -> Result<(), Failure> {
+        let stream = self.ledger.get(database, EXPIRY_STREAM.as_bytes())?;
+        let Some(stream) = stream.filter(|stream| stream.undone_at.is_none()) else { return Ok(()) };
+        let image = Image::Unreadable("restoring it would lose the revived timers that have fired".into());
+        self.ledger.update(&Record { image, ..stream })
     }
 
     fn on_request(
@@ -208,6 +192,9 @@ impl Tracker<'_> {
         } else {
             for (database, key, _) in &keys {
                 self.block(*database, key, request.place, || request.blame("changed"))?;
+                if **key == EXPIRY_STREAM && !request.labels.is_empty() && !request.labels.contains_key(key) {
+                    self.keep_fired_timers(*database)?;
+                }
             }
             for KeyChange { database, .. } in with(Effect::Sweep) {
                 self.block_database(machine, *database, request.place, matches, &|| {
@@ -359,7 +346,7 @@ impl Tracker<'_> {
             }
             record.undone_at = Some(request.place);
             fault
-        } else if Some(origin) == record.undone_at {
+        } else if record.undone_at.is_some_and(|undone_at| (record.origin..=undone_at).contains(&origin)) {
             record.undone_at = None;
             let fault =
                 has_overridden.then(|| "taking back its restore has overridden another write".to_string());
@@ -451,14 +438,23 @@ impl Tracker<'_> {
         usage: Usage,
     ) -> Result<Record, Failure> {
         let mut record = match self.ledger.get(database, key)? {
-            Some(record) if record.undone_at.is_none() => record,
+            Some(record)
+                if record.undone_at.is_none()
+                    && !counter::has_peaked(&self.ledger, self.args, request, &record, usage)? =>
+            {
+                record
+            }
             // After an undo, other writes may have built on the restored value.
             undone => {
                 let image = self.save(request, database, key)?;
                 let new = Record::new(database, key.clone(), self.ledger.new_id(), request.place, image);
                 // A wrong restore is then a part of the new image.
                 let fault = undone.as_ref().and_then(|old| old.fault.clone());
-                let record = Record { conflict: fault.clone(), fault, ..new };
+                let turn = match new.image {
+                    Image::Missing => Turn::Data,
+                    _ => usage::turn(&request.past.lock(), database, key)?,
+                };
+                let record = Record { turn, conflict: fault.clone(), fault, ..new };
                 self.ledger.insert(&record, undone.as_ref())?;
                 self.watch(database, key)?;
                 self.unused_skips.retain(|pattern| !glob::matches(pattern.as_bytes(), key));
@@ -466,11 +462,17 @@ impl Tracker<'_> {
             }
         };
         let before = record.clone();
+        // A request that writes this stream has usually fired a timer.
+        let has_fired = key == EXPIRY_STREAM && !usage.is_flush() && !usage.is_blind_deletion();
         // An undo reads keys only to check them, and hands out nothing.
-        if usage.has_any(&[Effect::Consumption]) && request.labels.is_empty() || key == EXPIRY_STREAM {
+        if usage.has_any(&[Effect::Consumption]) && request.labels.is_empty() || has_fired {
             record.consumed.get_or_insert_with(|| request.blame("could repeat jobs: consumed"));
         }
-        if usage.increments > 0 && !self.stays_below_image(request, &record, usage)? {
+        // A key that only the first sender can create is a lock, or says that a job is done.
+        if usage.has_any(&[Effect::Claim]) && record.image == Image::Missing {
+            record.consumed.get_or_insert_with(|| request.blame("could repeat jobs: claimed"));
+        }
+        if usage.increments > 0 && !counter::stays_below_image(&self.ledger, request, &record, usage)? {
             record.incremented.get_or_insert_with(|| request.blame("could repeat ids: raised by one"));
         }
         // Restoring both queues would repeat the job, but restoring only this one would lose it.
@@ -482,19 +484,6 @@ impl Tracker<'_> {
             store(&mut self.ledger, self.args, &mut record)?;
         }
         Ok(record)
-    }
-
-    /// Whether a counter has issued only ids up to its old value, as it does just after a flush.
-    /// Restoring it then prevents repeats, rather than causing them.
-    fn stays_below_image(&self, request: &Request, record: &Record, usage: Usage) -> Result<bool, Failure> {
-        let Some(old) = image::integer(&self.ledger, &record.image)? else { return Ok(false) };
-        let before = match request.read(record.database, "GET", &record.key)? {
-            Reply::Nil => Some(0),
-            Reply::Bytes(digits) => parse_integer(&digits),
-            _ => None,
-        };
-        Ok(!usage.is_rewritten()
-            && before.is_some_and(|before| before.saturating_add(usage.increments) <= old))
     }
 
     fn watch(&mut self, database: Database, key: &[u8]) -> Result<(), Failure> {
@@ -567,30 +556,4 @@ fn block(
 /// Stores a changed record, which leaves its group if it no longer holds that back.
 fn store(ledger: &mut Ledger, args: &UndoArgs, record: &mut Record) -> Result<(), Failure> {
     if record.is_detached(args) { ledger.detach(record) } else { ledger.update(record) }
-}
-
-impl Request<'_> {
-    /// Executes a read of one key on the state before the request.
-    fn read(&self, database: Database, name: &'static str, key: &Bytes) -> Result<Reply, Failure> {
-        read_past(&self.past.lock(), database, &[name.into(), key.clone()])
-    }
-
-    /// The [group](Stamp::group) of a swap, if that has several keys.
-    fn undone_group(&self) -> Option<i64> {
-        let group = Stamp::of(self.command)?.group;
-        (group != 0 && !self.labels.is_empty()).then_some(group)
-    }
-
-    /// Says who did something to a key, when, and with which command.
-    fn blame(&self, verb: &str) -> String {
-        let mut writes = self.command.parts().iter().filter(|part| !part.is_read());
-        let name = match (writes.next(), writes.next()) {
-            _ if !self.labels.is_empty() => "another undo".to_string(),
-            (Some(only), None) => only.name().to_ascii_uppercase(),
-            (Some(_), Some(_)) => "a transaction".to_string(),
-            (None, _) => "the return of an undelivered pop".to_string(),
-        };
-        let entry = self.applied.archive.qualify(self.moment.index);
-        format!("{verb} at {}  entry {entry}  {name}{}", time(self.moment.unix_ms), self.writer)
-    }
 }

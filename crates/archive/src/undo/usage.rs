@@ -12,6 +12,7 @@ use pontoon_kv::{
     },
 };
 
+use super::record::Turn;
 use crate::{args::UndoArgs, history::writer::read_past};
 
 /// What one request has done to a key that it has changed.
@@ -37,6 +38,15 @@ impl Usage {
     /// Whether the contents have changed in any other way than by [increments](Self::increments).
     pub(super) fn is_rewritten(self) -> bool {
         self.has_any(&[Write, Push, Removal, Deletion, Consumption])
+    }
+
+    /// Whether the key was only flushed, which gives it no effect of its own.
+    pub(super) fn is_flush(self) -> bool {
+        self.effects == 0
+    }
+
+    pub(super) fn is_blind_deletion(self) -> bool {
+        self.effects == 1 << Deletion as u32
     }
 
     /// Whether the key may have received data.
@@ -68,35 +78,46 @@ pub(super) fn tie(
     let gainers = keys.iter().filter(|(.., usage)| usage.has_gained()).count();
     let mut has_grown = Vec::new();
     for (database, key, usage) in keys.iter() {
-        has_grown.push(
-            has_blind_loss && usage.has_gained() && !is_of(&[ValueType::String], past, *database, key)?,
-        );
+        has_grown.push(has_blind_loss && usage.has_gained() && !is_string(past, *database, key)?);
     }
     let growers = has_grown.iter().filter(|has_grown| **has_grown).count();
+    let has_partners = keys.len() > 1;
     for ((_, key, usage), has_grown) in keys.iter_mut().zip(has_grown) {
         let may_have_moved = usage.has_any(&[Departure, Arrival])
             || usage.has_any(&[Consumption]) && gainers > 1
             || usage.has_any(&[Removal, Deletion]) && growers > usize::from(has_grown);
-        // A number beside other changes is a record's version, rather than a shared counter.
-        let is_versioned = usage.increments > 0 && usage.is_rewritten();
+        // A balance or a record with a version is no mere counter, even if it's raised by one.
+        let is_data = usage.has_any(&[Write, Push, Removal]) && (has_partners || usage.increments > 0);
         // A swapped key keeps its name, so `--skip` leaves both of its copies alone.
-        usage.is_tied |= may_have_moved || (has_swapped || is_versioned) && !args.skips(key);
+        usage.is_tied |= may_have_moved || (has_swapped || is_data) && !args.skips(key);
     }
     Ok(())
 }
 
+/// Returns when the key's state before a request is to be restored.
+pub(super) fn turn(past: &Past, database: Database, key: &Bytes) -> Result<Turn, Failure> {
+    let found = read_past(past, database, &["TYPE".into(), key.clone()])?;
+    let is = |one: ValueType| found == Reply::Status(one.name().into());
+    Ok(if is(ValueType::List) {
+        Turn::Lists
+    } else if [ValueType::Set, ValueType::SortedSet, ValueType::Stream].into_iter().any(is) {
+        Turn::OtherQueues
+    } else {
+        Turn::Data
+    })
+}
+
 /// Whether a request may have taken a job from a queue.
 pub(super) fn has_taken_job(keys: &[UsedKey], past: &Past) -> Result<bool, Failure> {
-    const QUEUES: [ValueType; 4] = [ValueType::List, ValueType::Set, ValueType::SortedSet, ValueType::Stream];
     for (database, key, usage) in keys {
-        if usage.has_any(&[Consumption]) && is_of(&QUEUES, past, *database, key)? {
+        if usage.has_any(&[Consumption]) && turn(past, *database, key)? != Turn::Data {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn is_of(types: &[ValueType], past: &Past, database: Database, key: &Bytes) -> Result<bool, Failure> {
+fn is_string(past: &Past, database: Database, key: &Bytes) -> Result<bool, Failure> {
     let found = read_past(past, database, &["TYPE".into(), key.clone()])?;
-    Ok(types.iter().any(|one| found == Reply::Status(one.name().into())))
+    Ok(found == Reply::Status(ValueType::String.name().into()))
 }

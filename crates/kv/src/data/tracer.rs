@@ -29,6 +29,9 @@ pub enum Effect {
     /// The key's data may have been handed out: the command consumes or trims a queue, or the
     /// request has read the key before it changed it.
     Consumption,
+    /// A conditional write has happened, so its sender may have won a race. The key also has the
+    /// write's own effect.
+    Claim,
     /// A counter in the key was raised by one, so it may have handed out an id.
     Increment,
     /// Some or all of the key's data has moved to another key.
@@ -124,7 +127,16 @@ impl Effect {
         use Effect::*;
         matches!(
             self,
-            Write | Push | Removal | Deadline | Deletion | Consumption | Increment | Departure | Arrival
+            Write
+                | Push
+                | Removal
+                | Deadline
+                | Deletion
+                | Consumption
+                | Claim
+                | Increment
+                | Departure
+                | Arrival
         )
     }
 }

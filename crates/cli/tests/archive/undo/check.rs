@@ -228,6 +228,23 @@ fn a_group_of_several_pages_has_a_copy_of_each_value_at_every_step() {
 }
 
 #[test]
+fn a_queue_comes_back_only_after_its_jobs() {
+    let scene = Scene::start(Cluster::start(1, &[]), &[]);
+    let mut client = scene.cluster.connect(1);
+    ask_all(&mut client, "RPUSH queue job, ZADD due 1 job, HSET job a 1");
+    send_each(&mut client, 0..1100, "SET other:# 1");
+    let since = scene.now();
+    ask_all(&mut client, "UNLINK queue due");
+    send_each(&mut client, 0..1100, "UNLINK other:#");
+    ask_all(&mut client, "UNLINK job");
+    let mut undo = Stepped::start(&scene, &since, &FLAGS);
+    while undo.advance(Some(SWAP)) {
+        assert!(client.ask("EXISTS queue due") == Reply::Integer(0) || client.ask("HGET job a") == bulk("1"));
+    }
+    undo.undo.join().unwrap().expect(0, &["restored: 1103,"]);
+}
+
+#[test]
 fn a_full_database_never_costs_a_group_its_last_copy() {
     let scene = Scene::start(Cluster::start(1, &[]), &[]);
     let mut client = scene.cluster.connect(1);

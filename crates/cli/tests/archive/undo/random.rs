@@ -428,11 +428,11 @@ impl Model {
             });
             let counts = commands_of(key).any(|(_, line, ..)| line.ends_with(" counter 1"));
             let mut gainers = changed.iter().filter(|(other, _)| *other != key && gains(*other));
-            damaged.is_consumed |= consumes(key);
+            damaged.is_consumed |= consumes(key) || runs(key, &["SETNX"]) && damaged.before.is_empty();
             damaged.is_counter |= counts;
             damaged.is_contested |= may_carry_job && runs(key, &PUSHES) && !damaged.is_consumed;
             damaged.is_tied |= runs(key, &["RENAME", "MOVE"])
-                || counts && gains(key) && !self.flags.skips(key)
+                || (counts || changed.len() > 1) && gains(key) && !self.flags.skips(key)
                 || gainers.any(|(_, old)| consumes(key) || runs(key, &["DEL"]) && !old.starts_with("string"));
         }
         let is_queue = |old: &str| ["list", "set", "zset", "stream"].iter().any(|kind| old.starts_with(kind));

@@ -3,7 +3,7 @@
 use pontoon_resp::Reply;
 
 use super::{Scene, ask_all, conflicts, listed, send_each, words};
-use crate::support::{Cluster, Connection, Ended, array, bulk, proxy::Proxy};
+use crate::support::{Cluster, Connection, Ended, array, bulk, proxy::Proxy, wait_until};
 
 /// A faulty client behind a proxy, and a direct one.
 struct Clients {
@@ -62,7 +62,7 @@ fn a_shared_counter_doesnt_tie_writes_together() {
     let mut clients = Clients::start("MSET ids 0 a 1 b 1 c 1");
     ask_all(
         &mut clients.bad,
-        "MSET ids 0 c 2, MULTI, INCR ids, SET a 2, EXEC, MULTI, INCR ids, SET b 2, EXEC",
+        "SET ids 0, SET c 2, MULTI, INCR ids, SET a 2, EXEC, MULTI, INCR ids, SET b 2, EXEC",
     );
     ask_all(&mut clients.good, "SET a 3");
     clients.undo(&["--apply"]).expect(2, &["restored: 2,"]);
@@ -128,6 +128,50 @@ fn a_record_with_a_version_holds_back_its_group_but_a_counter_with_a_ttl_doesnt(
 }
 
 #[test]
+fn a_balance_that_is_also_raised_by_one_holds_back_its_transfers() {
+    let mut clients = Clients::start("MSET a 100 b 100 c 100");
+    ask_all(&mut clients.bad, "MULTI, DECRBY a 50, INCRBY b 50, EXEC, MULTI, DECRBY c 1, INCRBY b 1, EXEC");
+    clients.undo(&["--apply"]).expect(2, &["restored: 0,"]);
+}
+
+#[test]
+fn a_counter_that_was_raised_and_then_deleted_returns_to_its_highest_value() {
+    let mut clients = Clients::start("MSET deleted 5 flushed 5");
+    ask_all(&mut clients.bad, "INCR deleted, INCR flushed, INCR new, DEL deleted, FLUSHDB, INCR flushed");
+    for totals in ["restored: 3,", "already as before: 3,"] {
+        clients.undo(&["--apply"]).expect(0, &[totals]);
+        assert_eq!(clients.good.ask("MGET deleted flushed new"), array(&["6", "6", "1"]));
+    }
+}
+
+#[test]
+fn a_marker_that_only_one_client_can_create_stays() {
+    let mut clients = Clients::start("SET cached good");
+    ask_all(&mut clients.bad, "SET paid 1 NX, DEL cached, SET cached bad NX");
+    clients.undo(&["--apply"]).expect(2, &["restored: 1, deleted: 0,", "claimed"]);
+}
+
+#[test]
+fn no_timer_is_lost_when_a_flush_is_undone() {
+    let mut clients = Clients::start(
+        "CONFIG SET db0-bytes-max 1mb db0-record-expired yes db1-bytes-max 1mb db1-record-expired yes",
+    );
+    let group = "XGROUP CREATE __expired__ g 0 MKSTREAM";
+    for database in 0..2 {
+        ask_all(&mut clients.good, &format!("SELECT {database}, {group}, SET timer 1 EX 9999"));
+    }
+    ask_all(&mut clients.bad, "FLUSHALL");
+    ask_all(&mut clients.good, group);
+    let ended = clients.undo(&["--apply"]);
+    ended.expect(2, &["restored: 3,"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["1 __expired__"]);
+    ask_all(&mut clients.good, "PEXPIRE timer 1");
+    wait_until("the timer fires", || clients.good.ask("XLEN __expired__") == Reply::Integer(1));
+    clients.undo(&["--apply", "--force"]).expect(1, &["would lose the revived timers"]);
+    assert_eq!(clients.good.ask("XLEN __expired__"), Reply::Integer(1));
+}
+
+#[test]
 fn a_counter_that_has_started_over_is_restored_until_it_passes_its_old_value() {
     let mut clients = Clients::start("MSET low 2 high 2");
     ask_all(&mut clients.bad, "FLUSHDB, INCR low, INCR low, INCR high, MULTI, INCR high, INCR high, EXEC");
@@ -178,8 +222,12 @@ fn an_undo_can_be_widened() {
     let later = clients.scene.now();
     ask_all(&mut clients.bad, "SET a worse");
     clients.scene.undo(&later, &["--key", "a", "--apply"]).expect(0, &["restored: 1,"]);
-    clients.undo(&["--apply"]).expect(0, &["restored: 2,"]);
-    assert_eq!(clients.good.ask("MGET a b"), array(&["good", "good"]));
+    for _ in 0..2 {
+        clients.undo(&["--apply"]).expect(0, &["restored: 2,"]);
+        assert_eq!(clients.good.ask("MGET a b"), array(&["good", "good"]));
+        clients.scene.undo(&later, &["--command", "undo", "--apply"]).expect(0, &["restored: 2,"]);
+        assert_eq!(clients.good.ask("MGET a b"), array(&["worse", "bad"]));
+    }
 }
 
 #[test]

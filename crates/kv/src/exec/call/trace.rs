@@ -51,13 +51,12 @@ pub(super) fn end_command(tracer: &mut Tracer, first: usize, command: &Command, 
         }
     }
     let own = command.database();
-    // An empty `XREADGROUP` changes its keys too, but only to record its consumer's visit.
-    if is_pop(spec) && (changed.is_empty() || matches!(reply, Reply::NullArray)) {
+    // An empty read of a stream changes it too, but only to record its consumer's visit.
+    if is_pop(spec) && (changed.is_empty() || has_no_entries(spec, reply)) {
         return tracer.add(own, b"", Note::EmptyPop);
     }
-    let is_exempt = matches!(reply, Reply::Error(_))
-        || is_pop(spec)
-        || changed.is_empty() && spec.is_conditional.is_some_and(|holds| holds(command.args()));
+    let is_conditional = spec.is_conditional.is_some_and(|holds| holds(command.args()));
+    let is_exempt = matches!(reply, Reply::Error(_)) || is_pop(spec) || changed.is_empty() && is_conditional;
     let [of_first, of_others] = spec.key_flags(command.args());
     for (at, key) in spec.named_keys(command.args()).enumerate() {
         let flags = if at == 0 { of_first } else { of_others };
@@ -88,6 +87,9 @@ pub(super) fn end_command(tracer: &mut Tracer, first: usize, command: &Command, 
         if matches!(spec.effect, Moves(_)) {
             let effect = if is_first { Effect::Departure } else { Effect::Arrival };
             tracer.add(database, &key, Note::Effect(effect));
+        }
+        if is_conditional && fate != Fate::Removed {
+            tracer.add(database, &key, Note::Effect(Effect::Claim));
         }
         let note = match fate {
             Fate::Kept if is_first && sets_only_expiry(spec, of_first) => Note::Effect(Effect::Deadline),
@@ -146,6 +148,22 @@ fn access(spec: &Spec, flags: KeyFlags) -> Option<Note> {
         // The reads among these commands return only a TTL or a revision.
         spec.has(WRITE).then_some(Note::Copy)
     }
+}
+
+/// Whether the reply to a stream's pop has no entries or ids. It may still have keys or a cursor.
+fn has_no_entries(spec: &Spec, reply: &Reply) -> bool {
+    let is_empty = |list: &Reply| matches!(list, Reply::Array(items) if items.is_empty());
+    spec.is_in(Categories::STREAM)
+        && match reply {
+            Reply::NullArray => true,
+            Reply::Streams(streams) => streams.iter().all(|(_, entries)| is_empty(entries)),
+            Reply::Array(parts) => match &parts[..] {
+                [] => true,
+                [Reply::Bytes(_cursor), claimed, deleted] => is_empty(claimed) && is_empty(deleted),
+                _ => false,
+            },
+            _ => false,
+        }
 }
 
 fn is_pop(spec: &Spec) -> bool {
