@@ -152,7 +152,7 @@ fn only_raising_a_counter_by_one_is_an_increment() {
 fn a_key_whose_data_moves_to_another_key_has_a_departure() {
     check(&[
         ("RENAME s t", "Departure s, Departure s, Arrival t, Write t"),
-        ("MOVE s 1", "Departure s, Arrival s@1, Write s@1"),
+        ("MOVE s 1", "Departure s, Write s@1"),
         ("COPY s new, DEL s", "Write new, Departure s"),
         ("LMOVE l new LEFT LEFT", "Departure l, Consumption l, Arrival new, Consumption new"),
     ]);

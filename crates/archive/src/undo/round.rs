@@ -111,20 +111,25 @@ impl<'a, 't> Round<'a, 't> {
     fn pass(&mut self, start: impl Fn() -> Cursor) -> Result<(), Failure> {
         // The keys of a queue are collected, so that its workers can hardly write in between.
         let mut batch = Vec::new();
-        for turn in Turn::ALL {
+        let mut turns = BTreeSet::from([Turn::Data]);
+        while let Some(turn) = turns.pop_first() {
+            let mut is_due = |own: Turn| {
+                turns.extend((own > turn).then_some(own));
+                own == turn
+            };
             let mut cursor = start();
             while let Some(page) = self.task.ledger().page(&mut cursor)? {
                 if page.is_continued {
                     let group = page.records[0].group;
                     cursor.pass_group(group);
-                    if self.turn_of_large(group)? == turn {
+                    if is_due(self.turn_of_large(group)?) {
                         self.pass_batch(&mut batch)?;
                         self.pass_large(group)?;
                     }
                     continue;
                 }
                 for group in page.records.chunk_by(|a, b| a.group == b.group) {
-                    if group.iter().map(|record| record.turn).max() == Some(turn) {
+                    if is_due(group.iter().map(|record| record.turn).fold(Turn::Data, Turn::max)) {
                         batch.extend(group.iter().filter(|record| record.is_open()).cloned());
                     }
                 }
@@ -132,11 +137,11 @@ impl<'a, 't> Round<'a, 't> {
                     self.pass_batch(&mut batch)?;
                 }
             }
-            if turn != Turn::OtherQueues {
+            if turn == Turn::Data {
                 self.pass_batch(&mut batch)?;
             }
         }
-        Ok(())
+        self.pass_batch(&mut batch)
     }
 
     /// Decides about whole groups, and empties the batch.
@@ -159,12 +164,15 @@ impl<'a, 't> Round<'a, 't> {
     /// that no moved value is lost wherever the group stops.
     fn pass_large(&mut self, group: u64) -> Result<(), Failure> {
         let mut obstacle = self.check_large(group)?;
-        let steps = [Impact::Creates, Impact::Overwrites].map(|impact| Turn::ALL.map(|turn| (impact, turn)));
-        for step in steps.into_iter().flatten().chain([(Impact::Deletes, Turn::Data)]) {
+        let mut steps = BTreeSet::from([(Impact::Creates, Turn::Data)]);
+        while let Some(step) = steps.pop_first() {
             let mut cursor = Cursor::group(group);
             while let Some(page) = self.task.ledger().page(&mut cursor)? {
+                let step_of = |record: &Record| (Impact::of(record), record.turn);
                 let mut records = page.records;
-                records.retain(|record| record.is_open() && (Impact::of(record), record.turn) == step);
+                records.retain(Record::is_open);
+                steps.extend(records.iter().map(step_of).filter(|later| *later > step));
+                records.retain(|record| step_of(record) == step);
                 self.progress.advance(records.len() as u64);
                 if let Some(outcome) = &obstacle {
                     records.iter_mut().for_each(|record| self.hold(record, outcome));
@@ -207,6 +215,9 @@ impl<'a, 't> Round<'a, 't> {
 
     /// Stores the decisions about some records, and keeps the replay close to the present.
     fn store(&mut self, records: &mut [Record]) -> Result<(), Failure> {
+        if records.is_empty() {
+            return Ok(());
+        }
         // A new key that is left alone needs no attention if it's gone again, like a released lock.
         let is_new = |record: &&mut Record| {
             record.image == Image::Missing && matches!(record.outcome, Outcome::Conflict(_))
@@ -256,6 +267,9 @@ impl<'a, 't> Round<'a, 't> {
     /// The outcome that a key forces on the other keys of its group.
     fn obstacle(&self, record: &Record) -> Option<Outcome> {
         match (self.reason(record), &record.image, &record.outcome) {
+            (Some(_), ..) if self.args.skips(&record.key) => {
+                Some(Outcome::Conflict(record.as_partner() + ", which --skip keeps even with --force"))
+            }
             (Some(_), ..) => Some(Outcome::Conflict(record.as_partner())),
             (_, Image::Unreadable(_), _) | (.., Outcome::Failed(_)) => {
                 Some(Outcome::Failed(record.as_partner()))

@@ -74,7 +74,7 @@ pub(super) fn tie(
     past: &Past,
     args: &UndoArgs,
 ) -> Result<(), Failure> {
-    let has_blind_loss = keys.iter().any(|(.., usage)| usage.has_any(&[Removal, Deletion]));
+    let has_blind_loss = !has_swapped && keys.iter().any(|(.., usage)| usage.has_any(&[Removal, Deletion]));
     let gainers = keys.iter().filter(|(.., usage)| usage.has_gained()).count();
     let mut has_grown = Vec::new();
     for (database, key, usage) in keys.iter() {

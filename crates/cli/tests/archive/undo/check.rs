@@ -161,8 +161,8 @@ fn a_wrong_restore_that_someone_has_built_on_fails_every_run() {
     }
     scene.undo(&since, &[&flags[..], &["--force"]].concat()).expect(0, &["already as before: 2"]);
     let confirmed = [&flags[..], &["--skip", "admins"]].concat();
-    scene.undo(&since, &confirmed).expect(1, &["failed: 2"]);
     ask_all(&mut client, "SREM admins bob");
+    scene.undo(&since, &flags).expect(1, &["failed: 2"]);
     scene.undo(&since, &confirmed).expect(0, &["failed: 0"]);
     assert_eq!(client.ask("SMEMBERS admins"), array(&["ann"]));
 }

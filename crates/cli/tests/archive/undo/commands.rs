@@ -11,7 +11,7 @@ use pontoon_resp::Reply;
 use pontoon_swarm::Words;
 
 use super::{Scene, ask_all, conflicts, listed, words};
-use crate::support::{Cluster, Connection, bulk, proxy::Proxy};
+use crate::support::{Cluster, Connection, array, bulk, proxy::Proxy};
 
 /// `@` and a letter is a key of the [type](TYPES) with that letter, which is missing at first if the
 /// letter is a capital. `?` marks the pops and conditional writes, which are exempt if they do
@@ -156,7 +156,10 @@ fn undo_keeps_the_effect_of_every_write_command_or_leaves_its_key_alone() {
         };
         check(twins[at] != twins_before[at], "no effect", "the twins");
         // An empty read of a stream only records the consumer's visit.
-        let is_idle = written[at] == damaged[at] || matches!(replies[at], Reply::Nil | Reply::NullArray);
+        let no_claims = [array(&[]), Reply::Array(vec![bulk("0-0"), array(&[]), array(&[])])];
+        let is_idle = written[at] == damaged[at]
+            || matches!(replies[at], Reply::Nil | Reply::NullArray)
+            || no_claims.contains(&replies[at]);
         let is_exempt = matches!(replies[at], Reply::Error(_)) || case.is_exempt && is_idle;
         for (n, (key, _)) in case.keys("k").into_iter().enumerate() {
             let name = format!("0 {key}");

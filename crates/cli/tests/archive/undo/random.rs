@@ -431,7 +431,8 @@ impl Model {
             damaged.is_consumed |= consumes(key) || runs(key, &["SETNX"]) && damaged.before.is_empty();
             damaged.is_counter |= counts;
             damaged.is_contested |= may_carry_job && runs(key, &PUSHES) && !damaged.is_consumed;
-            damaged.is_tied |= runs(key, &["RENAME", "MOVE"])
+            damaged.is_tied |= runs(key, &["RENAME"])
+                || runs(key, &["MOVE"]) && !gains(key)
                 || (counts || changed.len() > 1) && gains(key) && !self.flags.skips(key)
                 || gainers.any(|(_, old)| consumes(key) || runs(key, &["DEL"]) && !old.starts_with("string"));
         }
