@@ -250,7 +250,7 @@ impl Tracker<'_> {
         // A script that has given up might have written any of its keys.
         if has_missed && !changes.iter().any(|change| change.effect.is_write()) {
             for part in request.command.parts().iter().filter(|part| !part.is_read()) {
-                futile.extend(part.keys().map(|key| (part.database(), key)));
+                futile.extend(part.spec().named_keys(part.args()).map(|key| (part.database(), key)));
             }
         }
         for (database, key) in futile {

@@ -181,15 +181,16 @@ fn a_counter_that_has_started_over_is_restored_until_it_passes_its_old_value() {
 
 #[test]
 fn a_job_that_was_finished_after_its_record_was_destroyed_stays_finished() {
-    let mut clients = Clients::start("RPUSH active a, ZADD unacked 1 a, MSET lock:own 1 lock:other 1 data 1");
+    let mut clients =
+        Clients::start("RPUSH active a, ZADD unacked 1 a, MSET lock:own 1 lock:other 1 waiters 1 data 1");
     ask_all(&mut clients.bad, "FLUSHDB, LREM active 1 a, MULTI, ZREM unacked a, SET done 1, EXEC");
     let release = "if redis.call('GET', KEYS[1]) then redis.call('DEL', KEYS[1]) end";
     assert_eq!(clients.bad.call(&["EVAL", release, "1", "lock:own"]), Reply::Nil);
-    assert_eq!(clients.good.call(&["EVAL", release, "1", "lock:other"]), Reply::Nil);
+    assert_eq!(clients.good.call(&["EVAL", release, "2", "lock:other", "waiters"]), Reply::Nil);
     let ended = clients.undo(&["--apply"]);
     ended.expect(2, &["restored: 1, deleted: 1,"]);
     assert_eq!(Vec::from_iter(listed(&ended, &["consumed"])), ["0 active", "0 lock:own", "0 unacked"]);
-    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 lock:other"]);
+    assert_eq!(Vec::from_iter(conflicts(&ended)), ["0 lock:other", "0 waiters"]);
 }
 
 #[test]
