@@ -43,7 +43,25 @@ fn malformed(path: &Path, text: &str, error: &toml::de::Error) -> String {
         // Anything without quotes is read as a number or a Boolean.
         Some((_, "nothing" | "a string" | "path string")) => "text must be in quotes".to_string(),
         Some((_, expected)) if message.starts_with("invalid type") => format!("expected {expected}"),
+        Some(("key with no value", _)) => format!(
+            "{message}. This file must be TOML. For a redis.conf, see docs/move-from-redis.md#settings"
+        ),
         _ => message,
     };
     format!("{}, line {line}: {message}", path.display())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_redis_conf_gets_advice_without_its_values() {
+        let text = "# orders\nrequirepass sesame\n";
+        let error = malformed(Path::new("redis.conf"), text, &text.parse::<toml::Table>().unwrap_err());
+        assert!(
+            error.contains("line 2") && error.contains("move-from-redis") && !error.contains("sesame"),
+            "{error}"
+        );
+    }
 }

@@ -263,6 +263,9 @@ impl Client {
         if is_fatal && is_exec && matches!(reply, Reply::Array(_)) {
             error = format!("executed, but one command failed with {error}");
         }
+        if misunderstood.is_some() && is_command(words, "user") {
+            error += " (each line of a users.acl becomes an ACL SETUSER: see docs/operations/users.md#rules-from-redis)";
+        }
         Some(if is_fatal { Outcome::FailedFatally(error) } else { Outcome::Failed(error) })
     }
 
