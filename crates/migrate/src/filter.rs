@@ -88,6 +88,14 @@ impl Filter {
         is_skipped
     }
 
+    /// Whether a pattern may match a key that begins with this prefix.
+    pub(crate) fn may_skip_some(&self, prefix: &[u8]) -> bool {
+        self.patterns.iter().any(|pattern| {
+            let literal = pattern.iter().take_while(|byte| !b"*?[\\".contains(byte));
+            literal.zip(prefix).all(|(one, other)| one == other)
+        })
+    }
+
     /// Names the patterns that have matched no key. They may be mistyped, or meant for later keys.
     pub(crate) fn warn_of_unused_patterns(&self) {
         for (pattern, _) in self.patterns.iter().zip(&self.used).filter(|(_, used)| !used.load(Relaxed)) {

@@ -388,3 +388,24 @@ fn the_importer_refuses_another_cluster_and_keeps_running() {
     importer.finish(&cluster);
     expect(&cluster, &[("GET k", "v")]);
 }
+
+#[test]
+fn writes_that_need_no_excluded_data_do_not_end_an_import() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let (cluster, redis) = (start_cluster(), &mut source.connect());
+    let filter = ["--skip", "no:*", "--databases", "0", "--allow-empty"];
+    let importer = Importer::following(&cluster, &source.url(), &filter);
+    run(
+        redis,
+        "ZADD z 1 a; ZUNIONSTORE no:z 1 z; MSET no:1 1 a 1 b 2 c 3 w_1 2 w_2 1; MSETEX 2 no:1 1 d 4 EX 900; COPY a no:a;
+        RENAME b no:b; MOVE c 1; COPY a a DB 1; BITOP NOT no:bits a; RPUSH l 1 2 3 4 5; LMOVE l no:l LEFT LEFT;
+        RPOPLPUSH l no:l; SADD s 1 2 3; SMOVE s no:s 3; SMOVE no:s t 3; SORT s BY w_* STORE sorted;
+        SORT s BY no:* STORE no:sorted; GEOADD g 1 1 p; GEORADIUS g 1 1 1 km STORE no:g; DEL no:1 w_1;
+        SET a 2 IFEQ 1 XX; MSETEX 1 e 1 EX 100 EX 900",
+    );
+    importer.await_writes(redis);
+    pontoon(&cluster, &[&["compare", &source.url()], &filter[..]].concat()).expect(0, &["equal"]);
+    expect(&cluster, &[("LRANGE sorted 0 -1", "2 1"), ("GET a", "2"), ("KEYS no:*", "")]);
+    run(redis, "SORT s BY n* STORE sorted");
+    importer.end().expect(1, &["both imported and excluded"]);
+}

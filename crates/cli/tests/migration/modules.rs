@@ -69,12 +69,14 @@ fn documents_of_any_size_can_be_imported_and_exported() {
 fn skip_drops_only_the_keys_that_it_matches() {
     let (cluster, skip) = (start_cluster(), ["--skip", "no:*"]);
     for (command, reason) in [
-        ("JSON.MSET no:1 $ 1 wanted $ 2", "both imported and excluded"),
+        ("RENAME no:1 wanted", "both imported and excluded"),
         ("LMOVEM no:1 wanted LEFT LEFT", "both imported and excluded"),
         ("TS.MADD no:1 1 1 wanted 1 1", "its keys are unknown"),
     ] {
         import(&cluster, &commands(command), &skip).expect(1, &["nothing was written", reason]);
     }
+    import(&cluster, &commands("SET a 1; SELECT 1; OTHER.ADD key 1; WIPE ASYNC"), &["--databases", "0"])
+        .expect(1, &["WIPE", "every database", "(1 found)"]);
     let bytes =
         commands("CF.ADD no:1 x; JSON.SET no:2 $ 1; JSON.SET wanted $ [1]; JSON.NUMINCRBY wanted [0] 1");
     import(&cluster, &bytes, &skip).expect(0, &[]);
@@ -186,6 +188,18 @@ pub(crate) fn disguise(port: u16, change: impl Fn(Reply) -> Reply + Copy + Send 
         }
     });
     own_port
+}
+
+/// Replaces the lines of `INFO` that begin with `start`.
+pub(crate) fn with_info(reply: Reply, start: &str, replacement: &str) -> Reply {
+    match reply {
+        Reply::Bytes(info) if info.starts_with(b"# ") => {
+            let info = String::from_utf8_lossy(&info);
+            let lines = info.lines().map(|line| if line.starts_with(start) { replacement } else { line });
+            Reply::Bytes(Vec::from_iter(lines).join("\r\n").into())
+        }
+        reply => reply,
+    }
 }
 
 #[test]

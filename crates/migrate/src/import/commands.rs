@@ -4,6 +4,8 @@
 //! and a script with its effects, so most pass through unchanged. `docs/internals/formats.md` lists
 //! the exceptions.
 
+mod excluded;
+
 use std::mem;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -170,9 +172,11 @@ impl Translator<'_> {
             (b"restore-asking", _) => words[0] = "RESTORE".into(),
             _ => {}
         }
-        if self.is_skipped(&name, &words)? {
+        remove_redundant_options(&name, &mut words);
+        let Some(mut words) = excluded::remove(self.filter, self.database, &name, words)? else {
             return Ok(());
-        }
+        };
+        let name = words[0].to_ascii_lowercase();
         if self.filter.target(self.database) >= Database::COUNT.into() {
             return Err(unfit(
                 &words,
@@ -188,7 +192,7 @@ impl Translator<'_> {
             }
         }
         match &name[..] {
-            b"restore" | b"restore-asking" => return self.restore(&words, emit),
+            b"restore" => return self.restore(&words, emit),
             b"bf.add" | b"bf.madd" | b"bf.insert" => {
                 return Ok(bloom::add(self.database, words, self.bloom_defaults, emit)?);
             }
@@ -202,6 +206,11 @@ impl Translator<'_> {
                 if words.get(id).is_some_and(|id| id == "*") && words[2..id].iter().any(is_idempotent) {
                     return Ok(());
                 }
+            }
+            // Valkey 9.2 has `REPLACE`, and sends the command only if the key has moved.
+            b"move" if words.len() == 4 && words[3].eq_ignore_ascii_case(b"replace") => {
+                words.pop();
+                emit(Operation::new(unsigned(&words[2])?, vec!["DEL".into(), words[1].clone()]))?;
             }
             b"xidmprecord" => words = remembered(&words).ok_or(NO_COMMAND)?,
             b"set" | b"setex" | b"psetex" | b"expire" | b"pexpire" => self.make_absolute(&name, &mut words),
@@ -231,36 +240,6 @@ impl Translator<'_> {
         let doubt = (self.filter.skips_unsupported && keeps_ttl(&name, &words)).then_some(Doubt::SkippedTtl);
         split(&name, words)
             .try_for_each(|words| Ok(emit(Operation { doubt, ..Operation::new(self.database, words) })?))
-    }
-
-    /// Whether the command touches only excluded keys. Fails if it mixes excluded and imported
-    /// keys.
-    fn is_skipped(&self, name: &[u8], words: &Words) -> Result<bool, Fault> {
-        let args = &words[1..];
-        let is_left_out = self.filter.skips_database(self.database);
-        if other_database(name, args)?.is_some_and(|number| self.filter.skips_database(number) != is_left_out)
-        {
-            return Err(mixed(words));
-        }
-        if is_left_out || !self.filter.has_patterns() {
-            return Ok(is_left_out);
-        }
-        // The patterns of `SORT` may name any key.
-        if name == b"sort" && args.iter().skip(1).any(|word| word.contains(&b'*')) {
-            return Err(mixed(words));
-        }
-        let keys: Vec<_> =
-            match registry::find(name).and_then(|spec| registry::CommandTree::resolve(spec, args).ok()) {
-                Some(spec) => spec.named_keys(args).collect(),
-                None if has_one_key(name) => args.iter().take(1).collect(),
-                None => Vec::new(),
-            };
-        match keys.iter().filter(|key| self.filter.skips(self.database, key)).count() {
-            0 => Ok(false),
-            skipped if skipped == keys.len() => Ok(true),
-            _ if matches!(name, b"del" | b"unlink") => Ok(false),
-            _ => Err(mixed(words)),
-        }
     }
 
     /// Adapts a command whose effect depends on a key that exists in the source, but may have been
@@ -355,6 +334,35 @@ fn use_public_name(words: &mut Words) {
     }
 }
 
+/// Removes what Redis 8.8 accepts and replicates, although it's a syntax error elsewhere: `XX` next to
+/// a comparison in `SET`, and an expiry option of `MSETEX` that a later one overrides.
+fn remove_redundant_options(name: &[u8], words: &mut Words) {
+    let first = match (name, words.get(1).and_then(|count| unsigned(count).ok())) {
+        (b"set", _) if words.len() > 5 => 3,
+        (b"msetex", Some(count)) => (count as usize).saturating_mul(2).saturating_add(2).min(words.len()),
+        _ => return,
+    };
+    let is_among =
+        |word: &Bytes, names: &str| names.split(' ').any(|name| word.eq_ignore_ascii_case(name.as_bytes()));
+    let (comparisons, times) = ("ifeq ifne ifdeq ifdne", "ex px exat pxat");
+    let mut options = Vec::new();
+    let mut rest = words.split_off(first).into_iter();
+    while let Some(option) = rest.next() {
+        let has_value = is_among(&option, comparisons) || is_among(&option, times);
+        options.push((option, has_value.then(|| rest.next()).flatten()));
+    }
+    let compares = options.iter().any(|(option, _)| is_among(option, comparisons));
+    let last_time = options.iter().rposition(|(option, _)| is_among(option, times));
+    for (at, (option, value)) in options.into_iter().enumerate() {
+        let is_overridden = is_among(&option, times) && Some(at) != last_time;
+        // The source sends the command only if its conditions have held.
+        let is_implied = compares && is_among(&option, "nx xx");
+        if !is_overridden && !is_implied {
+            words.extend([option].into_iter().chain(value));
+        }
+    }
+}
+
 fn has_one_key(name: &[u8]) -> bool {
     FOREIGN_WITH_ONE_KEY.split(' ').any(|known| known.as_bytes() == name)
 }
@@ -380,7 +388,7 @@ fn database_arguments(name: &[u8], args: &[Bytes]) -> Vec<usize> {
     let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
     match args.len() {
         2 if is("swapdb") => vec![0, 1],
-        2 if is("move") => vec![1],
+        2 | 3 if is("move") => vec![1],
         len if is("copy") => (3..len).filter(|at| args[at - 1].eq_ignore_ascii_case(b"db")).collect(),
         _ => Vec::new(),
     }
