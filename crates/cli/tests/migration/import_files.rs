@@ -118,7 +118,7 @@ fn old_and_rare_records_are_imported() {
     write(&cluster, "candidate", &file("REDIS0012", &candidate));
     write(&cluster, "valkey", &valkey.concat());
     write(&cluster, "future", &file("REDIS0016", &[key(0, "", &string("empty key"))]));
-    pontoon(&cluster, &["import", "old", "candidate", "valkey", "future"]).expect(
+    pontoon(&cluster, &["import", "old", "candidate", "valkey", "future", "--accept-loss=slots"]).expect(
         0,
         &["key \"empty\": the collection is empty", "key \"stream\": the stream's length", "version 16"],
     );
@@ -158,7 +158,7 @@ fn an_expiry_applies_to_the_next_key_despite_other_records() {
         records.extend([expiry("1"), other.clone(), key("expired")]);
         records.extend([expiry("1"), other.clone(), key("skipped"), key("kept")]);
     }
-    import(&cluster, &file("REDIS0009", &records), &["--skip", "skipped*", "--accept-loss=modules"])
+    import(&cluster, &file("REDIS0009", &records), &["--skip", "skipped*", "--accept-loss=modules,slots"])
         .expect(0, &[]);
     for number in 0..others.len() {
         for (name, ms) in [("session", LATER), ("plain", "-1"), ("expired", "-2"), ("kept", "-1")] {

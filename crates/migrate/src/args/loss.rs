@@ -10,7 +10,7 @@ use pontoon_cli_support::terminal::failure::Failure;
 pub enum Loss {
     /// Writes that the source receives during --scan, or from users outside of --fence-users
     Writes,
-    /// TTLs of members in KeyDB, and those that KEEPTTL inherits from a skipped key
+    /// TTLs of members in KeyDB and Redis 8.12, and those that KEEPTTL inherits from a skipped key
     Ttls,
     /// Idempotent ids of streams
     Ids,
@@ -36,6 +36,12 @@ pub enum Loss {
     Modules,
     /// Keys that a database evicts, or writes that it refuses, because it exceeds its size limit
     Capacity,
+    /// Keys that expire too early or too late, because the source's clock differs from the cluster's
+    Clock,
+    /// The keys of a Redis Cluster's shard whose file is missing
+    Slots,
+    /// Whatever ordinary commands don't show of a value that --scan finds in an unknown encoding
+    Encodings,
 }
 
 /// The kinds of loss that have been detected. Each has been described in a warning.

@@ -2,6 +2,7 @@
 
 mod checked;
 mod commands;
+mod coverage;
 mod definitions;
 mod documents;
 mod dry_run;
@@ -27,6 +28,7 @@ use pontoon_kv::{
 };
 use pontoon_resp::cluster::Pins;
 
+use self::coverage::Coverage;
 pub(crate) use self::{
     checked::{Checked, Section},
     dry_run::DryRun,
@@ -68,6 +70,7 @@ pub(crate) fn run(
         shards: shards.len(),
         pins,
         keys: HashSet::new(),
+        coverage: Coverage::new(),
         refused_keys: HashSet::new(),
         long_strings: BTreeMap::new(),
         dry_run: DryRun::new(),
@@ -81,6 +84,18 @@ pub(crate) fn run(
         checker
             .file(path)
             .map_err(|fault| fault.at(format_args!("nothing was written. {}", checker.place)))?;
+    }
+    if let Some(gap) = checker
+        .coverage
+        .gaps(shards.len())
+        .into_iter()
+        .max_by_key(|gap| gap.last.number() - gap.first.number())
+    {
+        checker.checked.losses.insert(Loss::Slots);
+        checker.progress.println(&format!(
+            "warning: the files have no keys in the slots {gap}, so a shard of the Redis Cluster seems to be \
+             missing: pass one file for each master in CLUSTER NODES"
+        ));
     }
     if !filter.mappings().is_empty() {
         checker.checked.final_libraries = checker.dry_run.libraries().map_err(Failure::new)?;
@@ -112,6 +127,7 @@ struct Checker<'a> {
     pins: Option<Pins>,
     /// Hashes of the keys so far.
     keys: HashSet<u64>,
+    coverage: Coverage,
     /// Hashes of the keys whose commands have had a problem.
     refused_keys: HashSet<u64>,
     /// The offset and the length so far of each scanned string that exceeds `value-bytes-max`.

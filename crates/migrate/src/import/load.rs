@@ -126,7 +126,11 @@ impl Loader<'_, '_> {
                         self.writer.push(Operation::new(self.filter.target(0), words.clone()))?;
                     }
                 }
-                Record::Aux(..) | Record::Template(..) | Record::ModuleData(_) | Record::End { .. } => {}
+                Record::Aux(..)
+                | Record::Slot(_)
+                | Record::Template(..)
+                | Record::ModuleData(_)
+                | Record::End { .. } => {}
             }
             // Don't checkpoint between an expiry time and its key, or a resumed import would lose
             // it.

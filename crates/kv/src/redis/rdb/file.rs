@@ -26,6 +26,8 @@ pub enum Record {
     Expiry(u64),
     /// The following keys belong to this database.
     Database(u64),
+    /// The following keys belong to this slot of a Redis Cluster.
+    Slot(u64),
     /// The source of a function library.
     Library(Bytes),
     /// An auxiliary field: a name such as `redis-ver`, and its value.
@@ -64,8 +66,11 @@ pub fn read_record<I: Input>(input: &mut I, version: Version) -> Result<Record, 
             242 if version.has_templates() => {
                 return Ok(Record::Template(input.length()?, templates::read(input)?));
             }
-            // The number of a key slot, and its sizes.
-            244 => (0..3).try_for_each(|_| input.length().map(drop))?,
+            244 => {
+                let slot = input.length()?;
+                // The sizes of its tables.
+                return (0..2).try_for_each(|_| input.length().map(drop)).map(|()| Record::Slot(slot));
+            }
             LIBRARY => return input.string().map(Record::Library),
             CANDIDATE_LIBRARY => return Err(Malformed::CandidateLibrary.into()),
             247 => return ModuleData::read(input).map(Record::ModuleData),

@@ -28,7 +28,7 @@ const REMEMBERED_KEYS_MAX: usize = 3 << 20;
 
 /// Auxiliary RDB fields that describe the file or server and carry no application data.
 const NOTES: &str = "redis-ver valkey-ver redis-bits ctime used-mem repl-id repl-offset repl-stream-db \
-    repl-masters aof-preamble aof-base slot-info mvcc-tstamp cluster-asm-task";
+    repl-masters aof-preamble aof-base lp-backlen-fixed mvcc-tstamp cluster-asm-task";
 /// Maximum number of distinct unknown fields to warn about.
 const NAMED_FIELDS_MAX: usize = 100;
 
@@ -54,10 +54,12 @@ impl Checker<'_> {
             self.place.key = None;
             match rdb::read_record(input, version)? {
                 Record::Key { key, value_type } => {
+                    self.coverage.add(&key);
                     snapshot.last_key = (!self.filter.skips(self.place.database, &key)).then(|| key.clone());
                     self.key(input, key, value_type, version)?
                 }
                 Record::Expiry(_) => {}
+                Record::Slot(_) => self.coverage.is_of_cluster = true,
                 Record::Template(id, fields) => input.define(id, fields)?,
                 Record::Database(number) => self.place.database = number,
                 Record::Library(_) if self.filter.skips_functions => {}
@@ -101,6 +103,7 @@ impl Checker<'_> {
                 let number = str::from_utf8(value).ok().and_then(|number| number.parse().ok());
                 self.checked.stream_database = number.unwrap_or(0);
             }
+            b"slot-info" => self.coverage.is_of_cluster = true,
             b"aof-preamble" => snapshot.is_preamble = value == b"1",
             // These follow the key, once for each member that has an expiry.
             b"keydb-subexpire-key" | b"keydb-subexpire-when" => {
