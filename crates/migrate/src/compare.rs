@@ -121,12 +121,12 @@ fn compare_shard(
     filter: &Filter,
     counts: &mut Counts,
 ) -> Result<(), Failure> {
-    let mut databases = own.databases()?;
+    let mut databases = own.databases(&[])?;
     if !filter.mappings().is_empty() {
         let own_keys = |mapping: &Mapping| Some((mapping.source, *databases.get(&mapping.target)?));
         databases = filter.mappings().iter().filter_map(own_keys).collect();
     }
-    databases.extend(source.databases()?);
+    databases.extend(source.databases(&filter.sources())?);
     databases.retain(|database, _| !filter.skips_database(*database));
     if source.is_shard()? {
         databases.retain(|database, _| *database == 0 || source.select(*database).is_ok());

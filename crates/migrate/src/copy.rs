@@ -67,7 +67,7 @@ pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     let source = Source::new(&args.url, &args.source)?;
     let mut reader = Reader::of_source(&source)?;
     let target = Target::connect(&args.client)?;
-    let counts = reader.databases()?;
+    let counts = reader.databases(&args.databases)?;
     let mut databases = BTreeSet::from_iter(args.databases.iter().copied());
     if databases.is_empty() {
         // The counts may be stale or cover only one shard, so scan every database.
@@ -101,6 +101,7 @@ pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     });
     let Copier { copied, existing, failed, fired, .. } = copier;
     let failed = failed + fired;
+    let has_losses = !scanner.losses.is_empty();
     drop(progress);
     print_line(format_args!("keys copied: {copied}, skipped (already exist): {existing}, failed: {failed}"));
     result?;
@@ -115,6 +116,9 @@ pub fn run(args: &CopyArgs) -> Result<(), Failure> {
         (0, 0) => Err(Failure::new(format_args!(
             "no matching keys on {source}: check --match and, for a restored server, the restore point"
         ))),
+        (_, 0) if has_losses => {
+            Err(Failure::new("the keys were copied, but with the losses in the warnings above"))
+        }
         (_, 0) => Ok(()),
         _ => Err(Failure::new(
             "some keys could not be copied and are unchanged: fix the errors above, then copy them again",

@@ -158,7 +158,7 @@ fn count_keys(shard: &mut Reader) -> Result<u64, Failure> {
     if shard.open_import()?.is_some() {
         return Err(Failure::new("an import is open: end it with `pontoon import --finish` or `--abort`"));
     }
-    Ok(shard.databases()?.values().sum())
+    Ok(shard.databases(&[])?.values().sum())
 }
 
 /// Takes a temporary backup of each shard next to `path`. Returns the states and a description for

@@ -19,6 +19,7 @@ mod application;
 mod bloom;
 mod capacity;
 mod check;
+mod clock;
 mod cluster;
 mod commands;
 mod cutover;

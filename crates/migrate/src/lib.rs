@@ -19,6 +19,8 @@ pub mod args;
 
 mod filter;
 
+mod product;
+
 mod source;
 
 mod reader;

@@ -41,6 +41,8 @@ pub(crate) enum Part {
         fields: Vec<(Bytes, i64)>,
         gone: Vec<Bytes>,
     },
+    /// Some members of a set have a TTL, which Pontoon can't store.
+    MemberExpiries,
     /// A document's canonical text. It may have only some of the root's children, which follow this
     /// many others.
     Json(usize, Vec<u8>),
@@ -79,6 +81,7 @@ pub(crate) enum Step {
         cursor: Bytes,
     },
     FieldExpiries(Vec<Bytes>),
+    MemberExpiries(Vec<Bytes>),
     Entries {
         start: StreamId,
     },
@@ -140,6 +143,10 @@ impl Step {
             Step::FieldExpiries(fields) => {
                 let head = on_key("HPEXPIRETIME", key, &[b"FIELDS", fields.len().to_string().as_bytes()]);
                 [head, fields.clone()].concat()
+            }
+            Step::MemberExpiries(members) => {
+                let head = on_key("SPEXPIRETIME", key, &[b"MEMBERS", members.len().to_string().as_bytes()]);
+                [head, members.clone()].concat()
             }
             Step::Entries { start } => {
                 on_key("XRANGE", key, &[&start.text(), b"+", b"COUNT", limit.as_bytes()])
@@ -216,6 +223,8 @@ impl Step {
                 let (cursor, elements) = scanned(reply)?;
                 if *command == "HSCAN" {
                     next.extend(field_expiries(&elements));
+                } else if *command == "SSCAN" && !elements.is_empty() {
+                    next.push(Step::MemberExpiries(elements.clone()));
                 }
                 next.extend(cursor.map(|cursor| Step::Scan { command, cursor }));
                 Part::Elements(elements)
@@ -231,6 +240,10 @@ impl Step {
                     }
                 }
                 Part::FieldExpiries { fields: expiring, gone }
+            }
+            Step::MemberExpiries(_) => {
+                let expires = array(reply)?.iter().any(|time| !matches!(time, Reply::Integer(..0)));
+                return Some((expires.then_some(Part::MemberExpiries), next));
             }
             Step::Entries { .. } => {
                 let entries = streams::entries(reply)?;
@@ -312,7 +325,7 @@ pub(crate) fn read(
     let first =
         |(key, step)| Task { key, is_first: !matches!(step, Step::Json(_)), step, count: FIRST_COUNT };
     let mut tasks: VecDeque<Task> = steps.into_iter().map(first).collect();
-    let has_field_expiries = reader.has_field_expiries;
+    let Reader { has_field_expiries, has_member_expiries, .. } = *reader;
     while !tasks.is_empty() {
         let mut later_pages = 0;
         let fits = |task: &&Task| {
@@ -340,6 +353,7 @@ pub(crate) fn read(
             for step in next {
                 let is_first = match step {
                     Step::FieldExpiries(_) if !has_field_expiries => continue,
+                    Step::MemberExpiries(_) if !has_member_expiries => continue,
                     Step::Text { .. }
                     | Step::Bloom { .. }
                     | Step::List { .. }

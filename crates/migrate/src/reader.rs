@@ -24,7 +24,10 @@ use pontoon_kv::ValueType;
 use pontoon_resp::{ErrorCode, Protocol, Reply, ReplyParser, cluster::SlotRange, encode, encode_request};
 
 pub(crate) use self::commands::CommandInfo;
-use crate::source::Source;
+use crate::{
+    product::{Product, info_fields},
+    source::Source,
+};
 
 /// Time limit for each reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -51,6 +54,8 @@ pub(crate) struct Reader {
     pub(crate) has_exact_expiries: bool,
     /// Whether the server knows `HPEXPIRETIME` (Redis 7.4, Valkey 9).
     pub(crate) has_field_expiries: bool,
+    /// Whether the server knows `SPEXPIRETIME` (Redis 8.12).
+    pub(crate) has_member_expiries: bool,
 }
 
 enum Side {
@@ -117,6 +122,8 @@ impl Reader {
         reader.has_exact_expiries = !is_unknown(&reader.try_call(words(&["PEXPIRETIME", "key"]))?);
         let probe = words(&["HPEXPIRETIME", "key", "FIELDS", "1", "field"]);
         reader.has_field_expiries = !is_unknown(&reader.try_call(probe)?);
+        let probe = words(&["SPEXPIRETIME", "key", "MEMBERS", "1", "member"]);
+        reader.has_member_expiries = !is_unknown(&reader.try_call(probe)?);
         Ok(reader)
     }
 
@@ -151,7 +158,14 @@ impl Reader {
     }
 
     fn new(name: String, side: Side) -> Reader {
-        Reader { name, side, database: 0, has_exact_expiries: true, has_field_expiries: true }
+        Reader {
+            name,
+            side,
+            database: 0,
+            has_exact_expiries: true,
+            has_field_expiries: true,
+            has_member_expiries: false,
+        }
     }
 
     /// Sends all requests, and hands each reply to `take` with the request's index.
@@ -254,19 +268,59 @@ impl Reader {
 
     /// Returns the fields of `INFO`, or of one of its sections.
     pub(crate) fn info(&mut self, section: &str) -> Result<BTreeMap<String, String>, Failure> {
-        let text = text(self.call(&["INFO", section])?).unwrap_or_default();
-        let text = String::from_utf8_lossy(&text);
-        let fields = text.lines().filter_map(|line| line.split_once(':'));
-        Ok(fields.map(|(name, value)| (name.to_string(), value.to_string())).collect())
+        Ok(info_fields(&self.info_text(section)?))
     }
 
-    /// Returns the number of keys in each database that has any, and in database 0.
-    pub(crate) fn databases(&mut self) -> Result<BTreeMap<u64, u64>, Failure> {
-        let parse = |(name, counts): (String, String)| {
-            let keys = counts.strip_prefix("keys=")?.split(',').next()?;
-            Some((name.strip_prefix("db")?.parse().ok()?, keys.parse().ok()?))
+    fn info_text(&mut self, section: &str) -> Result<String, Failure> {
+        let text = text(self.call(&["INFO", section])?).unwrap_or_default();
+        Ok(String::from_utf8_lossy(&text).into_owned())
+    }
+
+    pub(crate) fn product(&mut self) -> Result<Product, Failure> {
+        Ok(Product::of(&self.info("server")?))
+    }
+
+    /// Returns the number of keys in each database that has any, in database 0, and in those that are
+    /// `named`. Unless some are named, fails if the server doesn't list them in a known form.
+    pub(crate) fn databases(&mut self, named: &[u64]) -> Result<BTreeMap<u64, u64>, Failure> {
+        let mut listed = self.listed_databases()?;
+        if listed.as_ref().is_some_and(BTreeMap::is_empty) && self.has_keys()? {
+            // The key may be new.
+            listed = self.listed_databases()?.filter(|listed| !listed.is_empty());
+        }
+        if listed.is_none() && named.is_empty() {
+            return Err(Failure::new(format_args!(
+                "{} doesn't list its databases in INFO keyspace as Redis does: name them with --databases",
+                self.name
+            )));
+        }
+        Ok(named
+            .iter()
+            .chain(&[0])
+            .map(|database| (*database, 0))
+            .chain(listed.unwrap_or_default())
+            .collect())
+    }
+
+    /// Returns `None` if a database's line has an unknown form.
+    fn listed_databases(&mut self) -> Result<Option<BTreeMap<u64, u64>>, Failure> {
+        let parse = |line: &str| {
+            let (number, counts) = line.split_once(":keys=")?;
+            Some((number.parse().ok()?, counts.split(',').next()?.parse().ok()?))
         };
-        Ok([(0, 0)].into_iter().chain(self.info("keyspace")?.into_iter().filter_map(parse)).collect())
+        Ok(self
+            .info_text("keyspace")?
+            .lines()
+            .filter_map(|line| line.strip_prefix("db"))
+            .map(parse)
+            .collect())
+    }
+
+    /// Whether another product has keys in the selected database. Pontoon's counts may lag.
+    fn has_keys(&mut self) -> Result<bool, Failure> {
+        Ok(matches!(self.side, Side::Source(_))
+            && !self.is_pontoon()?
+            && !self.scan(&mut Some("0".into()))?.is_empty())
     }
 
     /// Returns Pontoon's import, if one is open.

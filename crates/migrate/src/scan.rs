@@ -38,8 +38,9 @@ const DUMP_TEXT_BYTES_MAX: i64 = 64 << 10;
 /// A longer payload is dropped, and its key is read in pages.
 const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
-/// The version fields in `INFO` on Redis, Valkey and Pontoon. Other products add their own.
-const KNOWN_VERSIONS: [&str; 4] = ["redis_version", "valkey_version", "pontoon_version", "gcc_version"];
+/// The RDB types that the parser lacks, but whose values ordinary commands read whole: Redis 8.12's
+/// sets whose members expire.
+const HARMLESS_TYPES: [u8; 2] = [34, 35];
 
 /// Target size of a command, leaving room for one more element within the request limit.
 const COMMAND_BYTES: usize = 512 << 10;
@@ -60,7 +61,7 @@ pub(crate) struct Scanner<'a> {
     progress: &'a Progress,
     /// If not set, all keys are read with ordinary commands.
     trusts_dump: bool,
-    losses: Losses,
+    pub(crate) losses: Losses,
 }
 
 struct CommandFile<'a> {
@@ -103,7 +104,7 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
             "{source} is a replica that has lost its master: scan the master"
         )));
     }
-    let databases = reader.databases()?;
+    let databases = reader.databases(&filter.sources())?;
     let progress =
         Progress::new("scanning", Some(databases.values().sum()).filter(|keys| *keys > 0), Unit::Items);
     let recording = timers::recording_databases(&mut reader)?;
@@ -171,14 +172,6 @@ pub(crate) fn copy(source: &Source, filter: &Filter, out: &mut impl Write) -> Re
     Ok(scanner.losses)
 }
 
-/// Whether the `INFO server` fields identify a product whose `DUMP` is lossless. Kvrocks 2.14, for
-/// example, dumps the string `007` as the number 7.
-pub(crate) fn is_known_product(fields: impl IntoIterator<Item = impl AsRef<str>>) -> bool {
-    fields
-        .into_iter()
-        .all(|name| !name.as_ref().ends_with("_version") || KNOWN_VERSIONS.contains(&name.as_ref()))
-}
-
 /// Copies some keys of the selected database.
 fn copy_keys(
     scanner: &mut Scanner,
@@ -210,7 +203,7 @@ fn copy_keys(
 
 impl Scanner<'_> {
     pub(crate) fn new(mut reader: Reader, progress: &Progress) -> Result<Scanner<'_>, Failure> {
-        let trusts_dump = is_known_product(reader.info("server")?.keys());
+        let trusts_dump = reader.product()?.has_exact_dumps();
         Ok(Scanner { reader, progress, trusts_dump, losses: Losses::new() })
     }
 
@@ -222,6 +215,13 @@ impl Scanner<'_> {
     fn lose(&mut self, loss: Loss, text: impl Display) {
         self.losses.insert(loss);
         self.progress.println(&format!("warning: {text}"));
+    }
+
+    /// Like [`Scanner::lose`], for something that many keys may have.
+    fn lose_once(&mut self, loss: Loss, key: &[u8], text: &str) {
+        if !self.losses.contains(&loss) {
+            self.lose(loss, format_args!("the key {}, and all others like it: {text}", quoted(key)));
+        }
     }
 
     /// Waits for overdue timers, and returns the point after which a scan may miss their records.
@@ -279,13 +279,21 @@ impl Scanner<'_> {
             failures.extend(failure.map(|reason| (index, reason)));
         }
         let keys: Vec<Bytes> = found.iter().map(|(key, _)| key.clone()).collect();
+        let mut with_expiring_members = None;
         pages::read(&mut self.reader, &keys, steps, |index, part| match part {
+            Part::MemberExpiries => {
+                with_expiring_members.get_or_insert(&keys[index]);
+                Ok(())
+            }
             Part::Failed(reason) => {
                 failures.insert(index, reason);
                 Ok(())
             }
             part => put_part(commands, &names[index], &found[index].1.kind, part),
         })?;
+        if let Some(key) = with_expiring_members {
+            self.lose_once(Loss::Ttls, key, "Pontoon has no TTLs for members, so they never expire");
+        }
         Ok(failures)
     }
 
@@ -327,6 +335,7 @@ impl Scanner<'_> {
             let is_small = matches!(found, Reply::Integer(found) if found <= size(&head).1);
             if is_small { &mut small } else { &mut others }.push((key, head));
         }
+        let mut with_unknown_type = None;
         self.reader.pipeline(small.iter().map(|(key, _)| on_key("DUMP", key, &[])), |index, reply| {
             let (key, head) = &small[index];
             match reply {
@@ -338,12 +347,19 @@ impl Scanner<'_> {
                     visit(on_key("RESTORE", key, &[expiry.as_bytes(), &payload, b"ABSTTL"]))
                 }
                 Reply::Nil => Ok(()),
-                _ => {
+                reply => {
+                    if matches!(reply, Reply::Bytes(payload) if has_unknown_type(&payload)) {
+                        with_unknown_type.get_or_insert(key);
+                    }
                     others.push((key.clone(), head.clone()));
                     Ok(())
                 }
             }
         })?;
+        if let Some(key) = with_unknown_type {
+            let text = "its encoding is unknown, so it may have data that ordinary commands don't show";
+            self.lose_once(Loss::Encodings, key, text);
+        }
         Ok(others)
     }
 
@@ -364,6 +380,14 @@ fn is_readable(payload: &Bytes) -> bool {
             })
         });
         read.is_ok() && input.is_empty()
+    })
+}
+
+fn has_unknown_type(payload: &Bytes) -> bool {
+    rdb::unseal(payload).is_some_and(|(mut input, version)| {
+        let read =
+            input.byte().and_then(|kind| rdb::read_value(&mut input, kind, version, &mut |_, _| Ok(())));
+        matches!(read, Err(Malformed::Type(kind, _)) if !HARMLESS_TYPES.contains(&kind))
     })
 }
 
@@ -403,7 +427,7 @@ fn put_part(
         Part::Entries(_) | Part::Facts(_) | Part::Groups(_) | Part::Consumers(..) | Part::Pending(..) => {
             unreachable!("only a stream has {part:?}")
         }
-        Part::Failed(_) => unreachable!("the caller handles failures"),
+        Part::MemberExpiries | Part::Failed(_) => unreachable!("the caller handles {part:?}"),
     }
 }
 
@@ -439,15 +463,4 @@ fn put_all(
         commands.put(request)?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_product_with_its_own_versioning_is_treated_as_unknown() {
-        assert!(is_known_product(["redis_version", "valkey_version", "gcc_version", "os"]));
-        assert!(!is_known_product(["redis_version", "kvrocks_version"]));
-    }
 }

@@ -2,13 +2,14 @@
 
 use std::{fs, net::TcpListener, thread};
 
-use pontoon_resp::Reply;
+use pontoon_resp::{Reply, cluster::Slot};
 
 use super::{
     data::run,
-    import_files::{expect, words},
+    encode::{file, key, payload, string},
+    import_files::{expect, import, words},
     import_link::Importer,
-    modules::disguise,
+    modules::{disguise, with_info},
     pontoon,
     server::Program,
     start_cluster,
@@ -239,4 +240,66 @@ fn a_source_that_counts_no_changes_is_judged_by_its_command_statistics() {
     pontoon(&cluster, &["import", quiet, "--scan", "--check"]).expect(0, &["everything fits"]);
     run(source, "ACL SETUSER default -command");
     needs_consent(&cluster, &["import", quiet, "--scan"], "writes");
+}
+
+#[test]
+fn a_source_with_another_time_is_a_loss() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    run(&mut redis.connect(), "SET k 1");
+    for time in ["server_time_usec:1000000000000000", "server_time_usec:4000000000000000"] {
+        let port = disguise(redis.port, move |reply| with_info(reply, "server_time_usec:", time));
+        needs_consent(&start_cluster(), &["import", &format!("redis://127.0.0.1:{port}"), "--scan"], "clock");
+    }
+}
+
+#[test]
+fn a_missing_shard_of_a_redis_cluster_is_a_loss() {
+    let shard = |slots: u16| {
+        let names = (0..300).map(|number| format!("user:{number}"));
+        let owned = names.filter(|name| Slot::of(name.as_bytes()).number() < slots);
+        let keys = owned.map(|name| [vec![244, 1, 1, 0], key(0, &name, &string("v"))].concat());
+        file("REDIS0012", &Vec::from_iter(keys))
+    };
+    let cluster = start_cluster();
+    import(&cluster, &shard(11_000), &[])
+        .expect(1, &["nothing was written", "-16383", "--accept-loss slots"]);
+    import(&cluster, &shard(Slot::COUNT), &[]).expect(0, &["300 keys"]);
+}
+
+#[test]
+fn databases_that_the_source_does_not_list_must_be_named() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    run(&mut redis.connect(), "SET a 1; SELECT 3; SET b 1");
+    for line in ["db3 keys=1", ""] {
+        let port = disguise(redis.port, move |reply| with_info(reply, "db", line));
+        let (cluster, url) = (start_cluster(), &format!("redis://127.0.0.1:{port}"));
+        pontoon(&cluster, &["import", url, "--scan"]).expect(1, &["name them with --databases"]);
+        pontoon(&cluster, &["compare", url]).expect(1, &["name them with --databases"]);
+        pontoon(&cluster, &["import", url, "--scan", "--databases", "0,3"]).expect(0, &[]);
+        expect(&cluster, &[("GET a", "1"), ("SELECT 3", "OK"), ("GET b", "1")]);
+    }
+}
+
+#[test]
+fn what_a_later_redis_adds_to_a_value_is_a_loss() {
+    let Some(redis) = Program::Redis88.start(None) else { return };
+    run(&mut redis.connect(), "SADD granted guest");
+    for (value_type, kind) in [(35, "ttls"), (60, "encodings")] {
+        let port = disguise(redis.port, move |reply| match reply {
+            Reply::Bytes(dump) if dump.len() > 10 && dump.windows(5).any(|part| part == b"guest") => {
+                Reply::Bytes(payload(&[value_type]).into())
+            }
+            Reply::Error(error) if kind == "ttls" && error.contains("SPEXPIRETIME") => {
+                Reply::Array(vec![Reply::Integer(1 << 50)])
+            }
+            reply => reply,
+        });
+        let (cluster, url) = (start_cluster(), &format!("redis://127.0.0.1:{port}"));
+        needs_consent(&cluster, &["import", url, "--scan"], kind);
+        expect(&cluster, &[("SMEMBERS granted", "guest")]);
+        if kind == "ttls" {
+            pontoon(&cluster, &["compare", url]).expect(1, &["members have TTLs"]);
+        }
+        pontoon(&start_cluster(), &["copy", url, "--match", "*"]).expect(1, &["with the losses"]);
+    }
 }

@@ -135,6 +135,7 @@ impl Summary {
                     self.deliveries.add([&group[..], &id, &pending.deliveries.to_le_bytes()]);
                 }
             }
+            Part::MemberExpiries => self.failure = Some("its members have TTLs, which Pontoon lacks".into()),
             Part::Failed(reason) => self.failure = Some(reason),
         }
     }

@@ -87,7 +87,7 @@ fn eviction(reader: &mut Reader) -> Result<Vec<String>, Failure> {
         return Ok(Vec::new());
     }
     let bytes_max = memory.get("maxmemory").and_then(|bytes| bytes.parse().ok()).unwrap_or(0);
-    let mut databases = reader.databases()?;
+    let mut databases = reader.databases(&[])?;
     databases.retain(|number, keys| *keys > 0 && *number < u64::from(Database::COUNT));
     Ok(vec![propose_eviction(policy, bytes_max, &Vec::from_iter(databases.into_keys()))])
 }

@@ -13,12 +13,12 @@ use pontoon_cli_support::{
 use pontoon_kv::{Database, Setting};
 use pontoon_resp::Reply;
 
-use super::{check::Checked, cluster::ImportClient, metadata::Plan};
+use super::{check::Checked, clock, cluster::ImportClient, metadata::Plan};
 use crate::{
     args::{ImportArgs, Loss, Losses},
     filter::Filter,
+    product::Product,
     reader::{Reader, words},
-    scan::is_known_product,
     source::Source,
 };
 
@@ -32,8 +32,8 @@ pub(super) struct Settings {
     own: BTreeMap<String, String>,
     /// Whether the cluster gets the source's `notify-keyspace-events`.
     copies_events: bool,
-    /// The losses that can't be ruled out, because the source has refused to show its settings.
-    hidden: Losses,
+    /// The losses that the source's clock causes, or that its hidden settings may cause.
+    found: Losses,
 }
 
 impl Settings {
@@ -55,11 +55,14 @@ impl Settings {
             let requests = [EVENTS, RECORDING].map(|name| words(&["CONFIG", "GET", name]));
             let mut reader = Reader::of_source(source)?;
             let replies = reader.replies(requests)?;
+            let product = reader.product()?;
             let refusal = match &replies[0] {
                 Reply::Error(error) => Some(without_secrets(error).to_string()),
                 // Redis and Valkey always have this setting, so a managed service is hiding it.
-                Reply::Array(pairs) if pairs.is_empty() && !reader.is_pontoon()? => {
-                    is_known_product(reader.info("server")?.keys()).then(|| "the reply is empty".to_string())
+                Reply::Array(pairs)
+                    if pairs.is_empty() && matches!(product, Product::Redis(_) | Product::Valkey(_)) =>
+                {
+                    Some("the reply is empty".to_string())
                 }
                 _ => None,
             };
@@ -68,13 +71,27 @@ impl Settings {
                     "cannot read {EVENTS} from {source} ({refusal}), so subscribers may miss events: grant the \
                      source user +config|get, or copy the setting with `pontoon config` and accept the loss"
                 ));
-                settings.hidden.insert(Loss::Notifications);
-                if reader.is_pontoon()? {
+                settings.found.insert(Loss::Notifications);
+                if product == Product::Pontoon {
                     print_warning(format_args!("cannot read {RECORDING} either, so timers may never fire"));
-                    settings.hidden.insert(Loss::Timers);
+                    settings.found.insert(Loss::Timers);
                 }
             }
             settings.theirs.extend(replies.into_iter().flat_map(fields));
+            if product.hides_new_key_events()
+                && settings.theirs.get(EVENTS).is_some_and(|flags| flags.contains('A'))
+            {
+                print_warning(format_args!(
+                    "{product} doesn't show whether its {EVENTS} has the flag n: if its configuration does, add \
+                     that with `pontoon config`"
+                ));
+            }
+            if !cluster.is_down()
+                && let Some(difference) = clock::difference(source, cluster)?
+            {
+                print_warning(difference);
+                settings.found.insert(Loss::Clock);
+            }
         }
         settings.copies_events = is_unused
             && !args.data_only
@@ -97,7 +114,7 @@ impl Settings {
 
     /// Warns about each difference that is a loss.
     pub(super) fn losses(&self, filter: &Filter, checked: &Checked) -> Losses {
-        let mut losses = self.hidden.clone();
+        let mut losses = self.found.clone();
         let is_covered =
             events(&self.theirs).zip(events(&self.own)).is_some_and(|(theirs, own)| theirs & !own == 0);
         if !is_covered && !self.copies_events {

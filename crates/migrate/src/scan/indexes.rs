@@ -9,6 +9,7 @@ use super::{Commands, Scanner};
 use crate::{
     args::Loss,
     filter::Filter,
+    product::Product,
     reader::{Reader, Words, array, counted, fields, is_unknown, on_key, quoted, text, texts, words},
 };
 
@@ -36,9 +37,9 @@ pub(super) fn copy(
     let is_pontoon = reader.is_pontoon()?;
     let databases = if is_pontoon {
         (0..Database::COUNT.into()).collect()
-    } else if reader.info("server")?.contains_key("valkey_version") {
+    } else if matches!(reader.product()?, Product::Valkey(_)) {
         // Unlike RediSearch, valkey-search allows indexes in any database.
-        reader.databases()?.into_keys().collect()
+        reader.databases(&filter.sources())?.into_keys().collect()
     } else {
         vec![0]
     };

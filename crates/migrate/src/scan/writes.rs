@@ -12,13 +12,18 @@ use crate::{
 /// The fields of `INFO persistence` of which at least one changes when a save ends.
 const SAVES: [&str; 3] = ["rdb_last_save_time", "rdb_saves", "rdb_bgsave_in_progress"];
 
-/// Figures that writes change, but expiring keys don't.
+/// The fields of `INFO stats` that count expired keys and fields.
+const EXPIRED: [&str; 2] = ["expired_keys", "expired_fields"];
+
+/// Figures that tell writes from expiring keys.
 #[derive(Default)]
 pub(super) struct Evidence {
     /// Redis's count of changes, which covers all databases. Kvrocks has none.
     changes: Option<String>,
     /// A save resets `changes`.
     saves: [Option<String>; 3],
+    /// From Valkey 9.2 on, expiry adds to `changes`.
+    expired: [Option<String>; 2],
     /// The calls of all write commands, which include those that changed nothing.
     write_calls: Option<u64>,
     /// Pontoon doesn't count changes, so its keys are read instead.
@@ -34,11 +39,17 @@ impl Evidence {
             let mut persistence = reader.info("persistence")?;
             evidence.changes = persistence.remove("rdb_changes_since_last_save");
             evidence.saves = SAVES.map(|name| persistence.remove(name));
+            let mut statistics = reader.info("stats")?;
+            evidence.expired = EXPIRED.map(|name| statistics.remove(name));
             evidence.write_calls = count_write_calls(reader);
             return Ok(evidence);
         }
         evidence.has_read_keys = true;
-        for database in reader.databases()?.into_keys().filter(|database| !filter.skips_database(*database)) {
+        for database in reader
+            .databases(&filter.sources())?
+            .into_keys()
+            .filter(|database| !filter.skips_database(*database))
+        {
             reader.select(database)?;
             let mut cursor = Some("0".to_string());
             while cursor.is_some() {
@@ -65,7 +76,9 @@ impl Evidence {
                 self.revision_max > earlier.revision_max || self.keys_without_ttl != earlier.keys_without_ttl,
             )
         } else if self.changes.is_some() && self.saves == earlier.saves {
-            Some(self.changes != earlier.changes)
+            let calls = self.write_calls.zip(earlier.write_calls);
+            let is_expiry = self.expired != earlier.expired && calls.is_some_and(|(now, then)| now == then);
+            Some(self.changes != earlier.changes && !is_expiry)
         } else {
             Some(self.write_calls? != earlier.write_calls?)
         }
