@@ -105,9 +105,9 @@ def move(cluster, team, meanwhile=lambda: None):
     assert code == 1 and "Sentinel watches" in output, output
     team.expects_errors = True
     started = time.monotonic()
-    code, output = finish("--fence-users", team.user, "--timeout", "60s")
+    code, output = finish("--fence-users", team.user, "--save-fence", "--timeout", "60s")
     print(f"{output}{team.user} moved in {time.monotonic() - started:.1f} s")
-    assert code == 0 and output.count("survives a restart") == len(REDIS), output
+    assert code == 0 and output.count("saved the fence") == len(REDIS), output
     team.proxy = cluster.port
     team.await_writes()
     team.expects_errors = False

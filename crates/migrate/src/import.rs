@@ -104,6 +104,11 @@ pub fn run(args: ImportArgs, is_interrupted: &dyn Fn() -> bool) -> Result<(), Fa
             "nothing was done, because the options for the cutover need --finish: start the import without them",
         ));
     }
+    if args.save_fence && !args.raises_fence() {
+        return Err(Failure::new(
+            "nothing was done, because --save-fence needs --fence, --fence-all or --fence-users",
+        ));
+    }
     if args.sources.iter().any(|source| is_mistyped_url(source)) {
         return Err(Failure::new(format_args!("the source doesn't exist, and {}", UrlError::Malformed)));
     }

@@ -35,6 +35,9 @@ const SENTINEL_PORT_DEFAULT: u16 = 26379;
 /// Time limit for the connection and the login.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The name by which `CLIENT LIST` shows the connections of these tools.
+pub(crate) const CLIENT_NAME: &str = "pontoon-migrate";
+
 /// Address, login and TLS settings of a Redis server. It's displayed as a URL without the login,
 /// or as `host:port` if that says everything.
 #[derive(Clone)]
@@ -160,7 +163,10 @@ impl Source {
             {
                 Err(ConnectionError::Unreachable(format!("{reason}: if the server has no TLS, use redis://")))
             }
-            reply => reply.map(|_| connection),
+            // A source may refuse the name.
+            reply => reply
+                .and_then(|_| connection.call(&["CLIENT", "SETNAME", CLIENT_NAME], deadline))
+                .map(|_| connection),
         }
     }
 }

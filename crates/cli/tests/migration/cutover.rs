@@ -2,20 +2,24 @@
 
 use std::{
     fs::{self, File},
+    io::{BufRead, BufReader, Write},
+    net::TcpListener,
     process::Stdio,
     sync::atomic::{AtomicBool, Ordering::SeqCst},
     thread,
     time::Duration,
 };
 
+use bytes::BytesMut;
 use nix::sys::signal::Signal;
-use pontoon_resp::Reply;
+use pontoon_resp::{Protocol, Reply};
 
 use super::{
     command,
     data::run,
     import_files::{expect, words},
     import_link::{Importer, import_field},
+    modules::{disguise, with_info},
     pontoon,
     server::{Program, Server},
     start_cluster,
@@ -50,7 +54,7 @@ fn a_cutover_needs_a_fence_on_every_server() {
         run(redis, "CONFIG SET min-replicas-max-lag 0; INCR n");
         run(&mut replica.connect(), "CONFIG SET replica-read-only no");
         finish(&cluster, &["--fence"])
-            .expect(0, &["undo: CONFIG SET min-replicas-to-write 0", "won't survive a restart"]);
+            .expect(0, &["undo: CONFIG SET min-replicas-to-write 0", "A restart lifts the fence"]);
         importer.end().expect(0, &[]);
         expect(&cluster, &[("INCR n", "3")]);
         assert!(redis.error_of("INCR n").starts_with("NOREPLICAS"));
@@ -116,6 +120,153 @@ fn the_default_user_is_fenced_only_where_a_restart_keeps_all_transactions() {
             run(redis, "INCR n");
         }
     }
+}
+
+#[test]
+fn a_fence_is_refused_where_it_may_not_stop_every_write() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let cluster = start_cluster();
+    for (version, reason) in [
+        ("redis_version:6.2.6", "scripts can write"),
+        ("redis_version:8.8.0\r\nother_version:1.0.0", "unknown product"),
+    ] {
+        let port = disguise(source.port, move |reply| with_info(reply, "redis_version:", version));
+        let importer = Importer::following(&cluster, &source.url(), &["--restart"]);
+        let url = format!("redis://127.0.0.1:{port}");
+        finish(&cluster, &["--fence", &url]).expect(1, &[reason, "--writers-stopped"]);
+        run(&mut source.connect(), "CONFIG SET min-replicas-to-write 99");
+        finish(&cluster, &[&url]).expect(1, &[reason]);
+        importer.finish(&cluster);
+        run(&mut source.connect(), "CONFIG SET min-replicas-to-write 0");
+    }
+}
+
+#[test]
+fn a_user_whose_rules_do_not_show_all_its_rights_is_never_taken_for_fenced() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let cluster = start_cluster();
+    run(&mut source.connect(), "ACL SETUSER shop on ~cart:* +@all; SELECT 3; INCR n");
+    let _importer = Importer::following(&cluster, &source.url(), &["--databases", "3"]);
+    for (field, reason) in
+        [(Some("roles"), "has a role"), (Some("later"), "can't be read"), (None, "ACL DRYRUN")]
+    {
+        let port = disguise(source.port, move |reply| match reply {
+            Reply::Array(mut user) if user.first() == Some(&Reply::Bytes("flags".into())) => {
+                let rules = user.iter_mut().find(|value| **value == Reply::Bytes("+@all".into()));
+                *rules.unwrap() = Reply::Bytes("-@all".into());
+                let names = Reply::Array(vec![Reply::Bytes("writer".into())]);
+                user.extend(field.into_iter().flat_map(|name| [Reply::Bytes(name.into()), names.clone()]));
+                Reply::Array(user)
+            }
+            reply => reply,
+        });
+        finish(&cluster, &["--fence-users", "shop", &format!("redis://127.0.0.1:{port}")])
+            .expect(1, &[reason]);
+    }
+}
+
+#[test]
+fn the_manuals_permissions_suffice_and_only_save_fence_rewrites_the_configuration() {
+    let rights = "~* +psync +replconf +info +@connection +@read +function|list +config|get +pubsub|numsub \
+        +config|set +acl|getuser +acl|setuser +acl|save";
+    for program in [Program::Redis70, Program::Redis88, Program::Valkey9] {
+        let Some(source) = program.start(None) else { continue };
+        let (cluster, redis) = (start_cluster(), &mut source.connect());
+        let database = if program == Program::Valkey9 { "db=3" } else { "on" };
+        run(redis, &format!("ACL SETUSER mover on >m {rights}; ACL SETUSER shop {database} ~cart:* +@all"));
+        run(&mut source.connect(), "SELECT 3; INCR n");
+        let url = format!("redis://mover:m@127.0.0.1:{}", source.port);
+        let has_rewritten =
+            |redis: &mut Connection| words(redis.ask("INFO commandstats")).contains("config|rewrite");
+        let importer = Importer::following(&cluster, &url, &["--databases", "3"]);
+        let finished = finish(&cluster, &["--fence-users", "shop", &url]);
+        let last = finished.expect(0, &[]).stdout.lines().last().unwrap();
+        assert!(last.starts_with("A restart lifts the fence") && last.contains("append `-@write"), "{last}");
+        importer.end().expect(0, &[]);
+        assert!(!has_rewritten(redis));
+
+        expect(&cluster, &[("FLUSHALL", "OK")]);
+        let importer = Importer::following(&cluster, &url, &["--restart"]);
+        run(redis, "ACL SETUSER mover +config|rewrite +acl|dryrun");
+        finish(&cluster, &["--fence-users", "shop", "--accept-loss", "writes", "--save-fence", &url])
+            .expect(0, &["wasn't saved", "A restart lifts the fence"]);
+        importer.end().expect(0, &[]);
+        assert!(has_rewritten(redis));
+    }
+}
+
+#[test]
+fn a_fence_does_not_stop_writes_to_skipped_keys_unasked() {
+    let Some(source) = Program::Redis88.start(None) else { return };
+    let cluster = start_cluster();
+    let importer = Importer::following(&cluster, &source.url(), &["--skip", "cache:*"]);
+    finish(&cluster, &["--fence"]).expect(1, &["this import skips", "--fence-all"]);
+    run(&mut source.connect(), "SET cache:page 1");
+    finish(&cluster, &["--fence-all"]).expect(0, &[]);
+    importer.end().expect(0, &["--fence-all"]);
+}
+
+#[test]
+fn expiring_hashes_do_not_block_a_cutover() {
+    let Some(source) = Program::Valkey9.start(None) else { return };
+    let cluster = start_cluster();
+    let fill = "for i = 1, 6000 do redis.call('HSETEX', i, 'PX', 10 * i, 'FIELDS', 1, 'f', 'v') end";
+    source.connect().call(&["EVAL", fill, "0"]);
+    let importer = Importer::following(&cluster, &source.url(), &[]);
+    finish(&cluster, &["--fence"]).expect(0, &[]);
+    importer.end().expect(0, &[]);
+}
+
+/// Returns the port of a Sentinel that names this master and this replica.
+fn sentinel(master: u16, replica: u16) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let asks_for_replicas = BufReader::new(&client)
+                .lines()
+                .nth(4)
+                .is_some_and(|line| line.is_ok_and(|line| line == "REPLICAS"));
+            let words = |words: &[&str]| {
+                Reply::Array(words.iter().map(|word| Reply::Bytes(word.to_string().into())).collect())
+            };
+            let reply = match asks_for_replicas {
+                true => Reply::Array(vec![words(&["ip", "127.0.0.1", "port", &replica.to_string()])]),
+                false => words(&["127.0.0.1", &master.to_string()]),
+            };
+            let mut encoded = BytesMut::new();
+            pontoon_resp::encode(&reply, Protocol::Resp2, &mut encoded);
+            let _ = client.write_all(&encoded);
+        }
+    });
+    port
+}
+
+#[test]
+fn a_stale_sentinel_does_not_decide_which_server_is_moved() {
+    let Some(((master, replica), stranger)) =
+        with_replica(Program::Redis88).zip(Program::Redis88.start(None))
+    else {
+        return;
+    };
+    let cluster = start_cluster();
+    run(&mut master.connect(), "SET order paid");
+    let [stale, first, second] =
+        [stranger.port, master.port, master.port].map(|port| sentinel(port, replica.port));
+    let url = |ports: &[u16]| {
+        format!(
+            "redis+sentinel://{}/main",
+            Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}"))).join(",")
+        )
+    };
+    pontoon(&cluster, &["import", &url(&[stale, first])]).expect(1, &["the Sentinels disagree"]);
+    let importer = Importer::following(&cluster, &url(&[stale]), &[]);
+    finish(&cluster, &["--fence"]).expect(1, &["may be the wrong source"]);
+    drop(importer);
+    let importer = Importer::following(&cluster, &url(&[stale, first, second]), &["--restart"]);
+    finish(&cluster, &["--fence"]).expect(0, &[]);
+    importer.end().expect(0, &[]);
+    expect(&cluster, &[("GET order", "paid")]);
 }
 
 #[test]
@@ -211,6 +362,8 @@ fn a_fence_stops_all_writers_of_the_imported_databases_and_no_others() {
     run(pooled, "AUTH b any; INCR k; PING");
     let importer = Importer::following(&cluster, &url, &["--databases", "0"]);
     finish(&cluster, &["--fence-users", "a"]).expect(1, &["user \"b\" is using database 0"]);
+    finish(&cluster, &["--fence-users", "b"]).expect(1, &["user \"default\" is using database 0"]);
+    run(admin, "SELECT 5");
     finish(&cluster, &["--fence-users", "b"]).expect(0, &[]);
     importer.end().expect(0, &[]);
 
@@ -258,7 +411,7 @@ fn no_crash_during_a_cutover_loses_a_write_or_leaves_both_sides_writable() {
     let mut cluster = Cluster::start(3, &[]);
     let ports = [1, 2, 3].map(|id| cluster.port(id));
     let steps: [&dyn Fn(&str) -> bool; 3] =
-        [&|output| output.contains("fencing"), &|output| output.matches("a restart").count() == 2, &|_| {
+        [&|output| output.contains("fencing"), &|output| output.matches("fencing").count() == 2, &|_| {
             import_field(&ports, "state").is_some_and(|state| state != "open")
         }];
     for (has_reached, victim) in

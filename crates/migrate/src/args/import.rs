@@ -76,7 +76,7 @@ pub struct ImportArgs {
     /// With --finish, first make the source and its replicas refuse all writes
     #[arg(long, requires = "finish", conflicts_with_all = ["abort", "force", "writers_stopped"])]
     pub fence: bool,
-    /// Like --fence, even if the source has databases in use that the import leaves behind
+    /// Like --fence, even if the source has databases or keys in use that the import leaves behind
     #[arg(long, requires = "finish", conflicts_with_all = ["abort", "force", "writers_stopped", "fence", "fence_users"])]
     pub fence_all: bool,
     /// Like --fence, but only for these Redis users, who must be the only writers of the imported
@@ -89,6 +89,10 @@ pub struct ImportArgs {
         conflicts_with_all = ["abort", "force", "writers_stopped"]
     )]
     pub fence_users: Vec<String>,
+    /// Make the fence outlast a restart with CONFIG REWRITE. That may write passwords into the
+    /// source's configuration file, and duplicate users or modules so that Redis no longer starts
+    #[arg(long, requires = "finish", conflicts_with_all = ["abort", "force", "writers_stopped"])]
+    pub save_fence: bool,
     /// Finish without a fence, because you have stopped all writers yourself
     #[arg(long, requires = "finish", conflicts_with_all = ["abort", "force"])]
     pub writers_stopped: bool,

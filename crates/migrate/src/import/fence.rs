@@ -8,7 +8,7 @@ pub(super) mod reach;
 mod users;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     time::{Duration, Instant},
 };
@@ -24,6 +24,7 @@ use pontoon_resp::Reply;
 
 use self::users::Commands;
 use crate::{
+    product::{Product, info_fields},
     reader::CommandInfo,
     source::{Source, join_address},
 };
@@ -31,13 +32,10 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// A `min-replicas-to-write` of at least this many counts as a fence.
 const REPLICAS_UNREACHABLE: u64 = 99;
+const EDIT_FOR_EVERYONE: &str = "set `min-replicas-to-write 99` in their configuration, and remove any \
+     `min-replicas-max-lag 0` or `replica-read-only no`";
 /// Every Sentinel subscribes to this channel on the servers that it watches.
 const SENTINEL_CHANNEL: &str = "__sentinel__:hello";
-/// From Redis 7.0 on, a transaction in the append-only file is replayed with the permissions of
-/// `default`, so fencing that user makes a restart drop everyone's transactions and script writes.
-/// This is the first version known to have the fix (redis/redis#14545). Valkey 9.1 lacks it
-/// (valkey-io/valkey#3983), and calls itself Redis 7.2.
-const DEFAULT_USER_VERSION_MIN: [u64; 2] = [8, 8];
 
 /// The servers of a source, with the master last so that its writes stop as late as possible.
 pub(super) struct Fence {
@@ -50,8 +48,11 @@ struct Server {
     changes: Vec<Change>,
     /// The number of `changes` that may have been executed.
     attempted: usize,
-    /// The command that makes the changes survive a restart.
-    save: [&'static str; 2],
+    /// What its configuration needs, so that a restart keeps the fence.
+    edit: String,
+    /// The command that makes this edit, if it may be sent.
+    save: Option<[&'static str; 2]>,
+    is_saved: bool,
 }
 
 struct Change {
@@ -74,6 +75,7 @@ impl Fence {
         pending.push(master.clone());
         let mut seen = BTreeSet::new();
         let mut servers = Vec::new();
+        let mut history = None;
         while let Some(address) = pending.pop() {
             if !seen.insert(address.clone()) {
                 continue;
@@ -93,22 +95,18 @@ impl Fence {
                      --finish --fence redis+sentinel://HOST:26379/MASTER`"
                 ));
             }
-            let replication = text(session.call(&["INFO", "replication"])?);
-            if replication.lines().any(|line| line == "role:master") != is_master {
+            let info = text(session.call(&["INFO"])?);
+            pending.extend(info.lines().filter_map(replica_address));
+            let info = info_fields(&info);
+            if info.get("role").is_some_and(|role| role == "master") != is_master {
                 return Err(format!("{server} has changed its role: try again once the failover has ended"));
             }
-            pending.extend(replication.lines().filter_map(replica_address));
-            let mut changes = Vec::new();
-            let mut save = ["CONFIG", "REWRITE"];
-            if users.is_empty() {
-                changes.extend(session.for_everyone()?);
-            } else {
-                changes.extend(session.for_users(users, is_master)?);
-                if !session.setting("aclfile")?.is_empty() {
-                    save = ["ACL", "SAVE"];
-                }
+            if is_master {
+                history = info.get("master_replid").cloned();
+            } else if info.get("master_replid") != history.as_ref() {
+                check_master(&server, &info, &master)?;
             }
-            servers.push(Server { source: server, changes, attempted: 0, save });
+            servers.push(session.plan(Product::of(&info), users, is_master)?);
         }
         servers.reverse();
         Ok(Fence { servers })
@@ -125,7 +123,10 @@ impl Fence {
     }
 
     /// Fences every server. Prints each change first, in case this process dies.
-    pub(super) fn raise(&mut self) -> Result<(), String> {
+    ///
+    /// `CONFIG REWRITE` also copies passwords from the command line into the file, and users and modules
+    /// from other files, which a restart refuses as duplicates. So it's sent only if `may_rewrite`.
+    pub(super) fn raise(&mut self, may_rewrite: bool) -> Result<(), String> {
         print_line(
             "If this command dies, run it again, because the import may finish without it. Undo the fence by \
              hand only after `pontoon import --abort` has succeeded.",
@@ -142,19 +143,31 @@ impl Fence {
                 server.attempted += 1;
                 session.call(command)?;
             }
+            server.save = server.save.or(may_rewrite.then_some(["CONFIG", "REWRITE"]));
             // An earlier run may have died before it saved its changes.
-            let save = server.save.join(" ");
-            match session.call(&server.save) {
-                Ok(_) => print_line(format_args!(
-                    "the fence of {} survives a restart, because of {save} (repeat that after an undo)",
-                    server.source
-                )),
-                Err(reason) => print_warning(format_args!(
-                    "the fence won't survive a restart, so add it to the server's configuration: {reason}"
-                )),
+            let Some(save) = server.save else { continue };
+            match session.call(&save) {
+                Ok(_) => {
+                    server.is_saved = true;
+                    print_line(format_args!(
+                        "saved the fence of {} with {} (repeat that after an undo). Its command line can \
+                         still override it",
+                        server.source,
+                        save.join(" ")
+                    ));
+                }
+                Err(reason) => print_warning(format_args!("the fence wasn't saved: {reason}")),
             }
         }
         Ok(())
+    }
+
+    /// Says how to keep the servers from accepting writes again, unless all have saved their fence.
+    pub(super) fn next_step(&self) -> Option<String> {
+        let unsaved = Vec::from_iter(self.servers.iter().filter(|server| !server.is_saved));
+        let names = Vec::from_iter(unsaved.iter().map(|server| server.source.to_string())).join(", ");
+        let edit = &unsaved.last()?.edit;
+        Some(format!("A restart lifts the fence of {names}. Stop the old servers for good, or {edit}."))
     }
 
     /// Undoes what [`Fence::raise`] has changed. Only safe once the import can no longer finish.
@@ -174,6 +187,19 @@ impl Fence {
     }
 }
 
+/// Fails unless a replica that doesn't share the master's history yet names the master's address.
+fn check_master(replica: &Source, info: &BTreeMap<String, String>, master: &str) -> Result<(), String> {
+    let field = |name| info.get(name).map_or("", String::as_str);
+    let followed = join_address(field("master_host"), field("master_port"));
+    if followed == master {
+        return Ok(());
+    }
+    Err(format!(
+        "{replica} is a replica of {followed}, and doesn't have the data of {master}, which may be the wrong \
+         source. Correct any stale Sentinel, or wait until the replica has synchronized"
+    ))
+}
+
 /// Parses a line such as `slave0:ip=10.0.0.2,port=6379,state=online`. An importer has no port.
 fn replica_address(line: &str) -> Option<String> {
     let (_, pairs) = line.strip_prefix("slave")?.split_once(':')?;
@@ -187,8 +213,10 @@ impl Server {
         for change in self.changes[..self.attempted].iter().rev() {
             session.call(&change.undo)?;
         }
-        // If this is refused, the fence wasn't saved either.
-        let _ = session.call(&self.save);
+        if let Some(save) = self.save {
+            // If this is refused, the fence wasn't saved either.
+            let _ = session.call(&save);
+        }
         Ok(())
     }
 }
@@ -224,6 +252,43 @@ impl<'a> Session<'a> {
         Ok(subscribers.values().any(|count| count != "0"))
     }
 
+    /// Finds out what this server lacks of a fence. Fails if no such fence can be trusted there.
+    fn plan(&mut self, product: Product, users: &[String], is_master: bool) -> Result<Server, String> {
+        let source = self.source.clone();
+        if !matches!(product, Product::Redis(_) | Product::Valkey(_)) {
+            return Err(format!("{source} is {product}, where no fence is known to stop all writes"));
+        }
+        let (changes, edit, save) = if users.is_empty() {
+            if !product.stops_scripts() {
+                return Err(format!(
+                    "{source} is {product}, whose scripts can write despite min-replicas-to-write. Upgrade it \
+                     to 6.2.7, or on Redis 6, give the writers users of their own and use --fence-users"
+                ));
+            }
+            (self.for_everyone()?, EDIT_FOR_EVERYONE.to_string(), None)
+        } else {
+            // Today's persistence settings don't matter, because Sentinel or an operator may save the
+            // rules, enable the append-only file or upgrade later.
+            if users.iter().any(|name| name == "default") && !product.can_fence_default() {
+                return Err(format!(
+                    "the user \"default\" of {source} can't be fenced, because {product} may then drop every \
+                     user's transactions and script writes when it loads an append-only file. Give the team \
+                     a user of its own, or move it last, with --fence-all"
+                ));
+            }
+            let commands = self.commands()?;
+            let edit = format!(
+                "append `{}` to the existing line of each of these users, because a second line keeps Redis \
+                 from starting: {}",
+                commands.denials("+@all").join(" "),
+                users.join(", ")
+            );
+            let save = (!self.setting("aclfile")?.is_empty()).then_some(["ACL", "SAVE"]);
+            (self.for_users(&commands, users, is_master)?, edit, save)
+        };
+        Ok(Server { source, changes, attempted: 0, edit, save, is_saved: false })
+    }
+
     fn for_everyone(&mut self) -> Result<Vec<Change>, String> {
         let mut changes = Vec::new();
         // A writable replica ignores min-replicas-to-write, and even a master can become a replica.
@@ -246,39 +311,40 @@ impl<'a> Session<'a> {
         commands.ok_or_else(|| format!("{} sent an unexpected reply to COMMAND", self.source))
     }
 
-    fn for_users(&mut self, users: &[String], is_master: bool) -> Result<Vec<Change>, String> {
-        let commands = self.commands()?;
+    fn for_users(
+        &mut self,
+        commands: &Commands,
+        users: &[String],
+        is_master: bool,
+    ) -> Result<Vec<Change>, String> {
+        let source = self.source;
         let mut changes = Vec::new();
         for name in users {
-            if name == "default" {
-                self.check_default_user()?;
-            }
-            match self.call(&["ACL", "GETUSER", name])? {
-                Reply::Nil if is_master => return Err(format!("{} has no user {name:?}", self.source)),
-                Reply::Nil => {}
-                user => changes.extend(
-                    commands
-                        .deny(name, user)
-                        .map_err(|reason| format!("the user {name:?} of {} {reason}", self.source))?,
-                ),
+            let change = match self.call(&["ACL", "GETUSER", name])? {
+                Reply::Nil if is_master => return Err(format!("{source} has no user {name:?}")),
+                Reply::Nil => continue,
+                user => commands.deny(name, user),
+            };
+            match change.map_err(|reason| format!("the user {name:?} of {source} {reason}"))? {
+                Some(change) => changes.push(change),
+                None if self.may_write(name) => {
+                    return Err(format!(
+                        "ACL DRYRUN shows that the user {name:?} of {source} can write, although its rules seem \
+                         to deny that. Remove whatever else grants it writes"
+                    ));
+                }
+                None => {}
             }
         }
         Ok(changes)
     }
 
-    /// Fails if fencing `default` can lose data. Today's persistence settings don't matter, because
-    /// Sentinel or an operator may save the rules, enable the append-only file or upgrade later.
-    fn check_default_user(&mut self) -> Result<(), String> {
-        let info = text(self.call(&["INFO", "server"])?);
-        let version = info.lines().find_map(|line| line.strip_prefix("redis_version:")).unwrap_or_default();
-        if version.split('.').flat_map(str::parse::<u64>).ge(DEFAULT_USER_VERSION_MIN) {
-            return Ok(());
-        }
-        Err(format!(
-            "the user \"default\" of {} can't be fenced, because Valkey and Redis before 8.8 may then drop \
-             every user's transactions and script writes when they load an append-only file. Give the team a \
-             user of its own, or move it last, with --fence-all",
-            self.source
-        ))
+    /// Asks the server itself, if it allows that. A refusal of the key shows that the command is allowed.
+    fn may_write(&mut self, user: &str) -> bool {
+        let Ok(verdict) = self.call(&["ACL", "DRYRUN", user, "SET", "key", "value"]).map(text) else {
+            return false;
+        };
+        // Valkey checks the database before the command.
+        !verdict.ends_with("to run the 'set' command") && !verdict.contains(" to access database ")
     }
 }

@@ -53,12 +53,13 @@ pub(super) fn run(
             name_target(&cluster.databases)
         )));
     }
+    let mut fence = None;
     if !last.is_open() {
-        confirm(&last, args)?;
+        fence = confirm(&last, args)?;
     } else if args.force {
         cutover::force(cluster, &last, &args.spool)?;
     } else if !args.writers_stopped {
-        behind_fence(cluster, &last, args, is_interrupted)?;
+        fence = Some(behind_fence(cluster, &last, args, is_interrupted)?);
     } else if let Err(failure) = cutover::await_importer(cluster, &last.id, is_interrupted)
         && !withdraw(cluster, &last)?
     {
@@ -69,11 +70,14 @@ pub(super) fn run(
         last.source,
         last.target()
     ));
+    if let Some(next_step) = fence.filter(|_| args.raises_fence()).and_then(|fence| fence.next_step()) {
+        print_line(next_step);
+    }
     Ok(())
 }
 
 /// Checks that a command which finds the import finished has had its whole effect.
-fn confirm(last: &Status, args: &ImportArgs) -> Result<(), Failure> {
+fn confirm(last: &Status, args: &ImportArgs) -> Result<Option<Fence>, Failure> {
     let refused = |reason: &str| {
         Failure::new(format_args!(
             "nothing was done, because no import is open. If you meant a new one, start it first. The last \
@@ -85,7 +89,7 @@ fn confirm(last: &Status, args: &ImportArgs) -> Result<(), Failure> {
     let is_live = matches!(ImportId::parse(&last.id), Some(ImportId::Link(_)));
     if is_live && !args.writers_stopped && !args.force {
         let fence = Fence::inspect(&source_of(last, args)?, &args.fence_users);
-        fence.and_then(|fence| fence.verify()).map_err(|reason| {
+        fence.and_then(|fence| fence.verify().map(|()| Some(fence))).map_err(|reason| {
             refused(&format!("{reason}. Stop its clients, and look for lost writes with `pontoon compare`"))
         })
     } else if args.raises_fence() {
@@ -93,7 +97,7 @@ fn confirm(last: &Status, args: &ImportArgs) -> Result<(), Failure> {
     } else if args.databases.is_empty() && !last.databases.is_empty() {
         Err(refused("it may be another team's: name yours with --databases"))
     } else {
-        Ok(())
+        Ok(None)
     }
 }
 
@@ -110,7 +114,7 @@ fn behind_fence(
     open: &Status,
     args: &ImportArgs,
     is_interrupted: IsInterrupted,
-) -> Result<(), Failure> {
+) -> Result<Fence, Failure> {
     let source = &source_of(open, args)?;
     let users = &args.fence_users;
     let refused = |reason: String| Failure::new(format_args!("the import is still open: {reason}"));
@@ -123,13 +127,13 @@ fn behind_fence(
         fence.verify().map_err(|reason| unverified(format!("{reason}. {advice}")))?;
     }
     if let Some(ImportId::Link(id)) = ImportId::parse(&open.id) {
-        reach::check(source, &id.databases, args).map_err(refused)?;
+        reach::check(source, &id, args).map_err(refused)?;
     }
     await_small_lag(cluster, open, source, is_interrupted).map_err(refused)?;
 
     // The servers are looked up again, in case there has been a failover.
     let verify = || Fence::inspect(source, users)?.verify();
-    let raised = if may_raise { fence.raise().map_err(unverified) } else { Ok(()) };
+    let raised = if may_raise { fence.raise(args.save_fence).map_err(unverified) } else { Ok(()) };
     let result = raised
         .and_then(|()| {
             verify().and_then(|()| catch_up(cluster, open, source, is_interrupted)).map_err(refused)
@@ -143,7 +147,7 @@ fn behind_fence(
         }
         return Err(failure);
     }
-    verify().map_err(|reason| {
+    verify().map(|()| fence).map_err(|reason| {
         let text = format_args!(
             "the import has finished, but the source may accept writes again: {reason}. Stop its clients, and \
              look for lost writes with `pontoon compare`"

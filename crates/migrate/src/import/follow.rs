@@ -20,11 +20,12 @@ use pontoon_cli_support::{
 use pontoon_kv::Limits;
 
 use super::{
-    Filter, NOT_INCLUDED, bloom, capacity, check,
+    Filter, NOT_INCLUDED, bloom, capacity, check, clock,
     cluster::{ImportClient, is_another, refusal},
     commands::{CommandReader, Translator},
     cutover,
     doubts::Doubts,
+    fence::Fence,
     id::{ImportId, LinkId},
     input::Fault,
     libraries,
@@ -140,6 +141,7 @@ fn follow_stream(
             let snapshot_fingerprint = match &checked {
                 Some(checked) if args.check => {
                     report_check(cluster, checked);
+                    report_cutover(source, filter);
                     return Ok(End::Done);
                 }
                 Some(checked) => checked.fingerprint,
@@ -168,6 +170,30 @@ fn follow_stream(
         shared.must_stop.store(true, SeqCst);
         result
     })
+}
+
+/// Says which kind of cutover will work.
+fn report_cutover(source: &Source, filter: &Filter) {
+    print_line(match Fence::inspect(source, &[]) {
+        Ok(_) => format!("Cut over with --finish {}", fence_options(filter)),
+        Err(reason) => {
+            format!("--finish --fence would be refused: {reason}. --writers-stopped needs no fence")
+        }
+    });
+}
+
+/// Returns the options for a fence that stops only the writers of the imported data.
+fn fence_options(filter: &Filter) -> String {
+    match filter.mappings() {
+        [] if filter.has_patterns() || filter.skips_unsupported => {
+            "--fence-users USER,... (or --fence-all, which stops writes to the skipped keys too)".to_string()
+        }
+        [] => "--fence".to_string(),
+        mappings => {
+            let mappings: Vec<_> = mappings.iter().map(ToString::to_string).collect();
+            format!("--databases {} --fence-users USER,...", mappings.join(","))
+        }
+    }
 }
 
 /// Returns the cursor at which to resume replication, for an import that began at `start` and has
@@ -226,13 +252,7 @@ impl<'a> Follower<'a> {
         news: Receiver<()>,
     ) -> Result<Follower<'a>, Failure> {
         let bloom_defaults = bloom::Defaults::of(source);
-        let fence = match filter.mappings() {
-            [] => "--fence".to_string(),
-            mappings => {
-                let mappings: Vec<_> = mappings.iter().map(ToString::to_string).collect();
-                format!("--databases {} --fence-users USER,...", mappings.join(","))
-            }
-        };
+        let fence = fence_options(filter);
         print_line(format_args!("following {source}. To cut over, run: pontoon import --finish {fence}"));
         let offset = writer.position().offset;
         let stream = SpoolReader::new(spool, offset)?;
@@ -357,10 +377,15 @@ impl<'a> Follower<'a> {
             };
             let mut apply_record = || {
                 let Some(record) = self.commands.next_record()? else { return Ok(false) };
+                let mut emptied = None;
                 for words in record {
                     let is_among =
                         |names: &[&[u8]]| names.iter().any(|name| words[0].eq_ignore_ascii_case(name));
                     let is_removal = is_among(&REMOVALS);
+                    // When a hash's last field expires, Valkey deletes both, but counts only the field.
+                    let is_cleanup =
+                        !is_among(&[b"hdel"]) && emptied.is_some() && words[1..] == *emptied.as_slice();
+                    emptied = words.get(1).filter(|_| is_among(&[b"hdel"])).cloned();
                     // Pings and writes to excluded data have no operations.
                     let mut is_imported = false;
                     let skipped = translator.translate(words, &mut |operation| {
@@ -376,7 +401,7 @@ impl<'a> Follower<'a> {
                         self.last_change = self.commands.offset();
                     }
                     if is_imported && is_removal {
-                        self.removals += u64::from(self.quiet.contains(&at.offset));
+                        self.removals += u64::from(self.quiet.contains(&at.offset) && !is_cleanup);
                     } else if is_imported {
                         self.last_write = self.commands.offset();
                     }
@@ -408,13 +433,23 @@ impl<'a> Follower<'a> {
         }
     }
 
+    fn check_clock(&mut self) -> Result<(), String> {
+        if self.accepted.contains(&Loss::Clock) {
+            return Ok(());
+        }
+        match clock::difference(self.source, self.writer.cluster).map_err(|failure| failure.to_string())? {
+            Some(difference) => Err(format!("{difference}, or rerun the importer with --accept-loss clock")),
+            None => Ok(()),
+        }
+    }
+
     /// Applies the source's remaining writes. The inner error explains why the cutover can't
     /// proceed.
     ///
     /// Pings and expiring keys keep advancing the source's offset, so instead of waiting for it to
     /// settle, this samples it twice and checks for client writes in between.
     fn catch_up(&mut self) -> Result<Result<(), String>, Failure> {
-        let obstacle = pause::check(self.source).and_then(|()| {
+        let obstacle = pause::check(self.source).and_then(|()| self.check_clock()).and_then(|()| {
             capacity::check_loaded(self.writer.cluster, self.accepted).map_err(|failure| failure.to_string())
         });
         if obstacle.is_err() {

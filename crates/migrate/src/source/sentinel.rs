@@ -1,7 +1,9 @@
 //! Asks Redis Sentinel for a master and its replicas.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    sync::mpsc,
+    thread,
     time::{Duration, Instant},
 };
 
@@ -14,7 +16,7 @@ use pontoon_resp::{ErrorCode, Reply};
 
 use super::join_address;
 
-/// Time limit for one Sentinel, after which the next one is asked.
+/// Time limit for one Sentinel.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The Sentinels that watch a master.
@@ -26,18 +28,43 @@ pub(super) struct Sentinels {
 }
 
 impl Sentinels {
-    /// Returns the master's address according to the first Sentinel that knows it.
+    /// Returns the master's address according to the majority of the Sentinels that know one.
     pub(super) fn master(&self) -> Result<String, ConnectionError> {
-        let mut reasons = Vec::new();
-        for address in &self.addresses {
-            let reason = match self.ask(address, "GET-MASTER-ADDR-BY-NAME").map(<[Reply; 2]>::try_from) {
-                Ok(Ok([host, port])) => return Ok(join_address(&text(host), &text(port))),
-                Ok(Err(_)) => "unexpected reply".to_string(),
-                Err(reason) => reason,
-            };
-            reasons.push(format!("{address}: {reason}"));
+        let (sender, answers) = mpsc::channel();
+        for address in self.addresses.clone() {
+            let (sentinels, sender) = (self.clone(), sender.clone());
+            // These aren't joined, so that a silent Sentinel doesn't delay a majority of all.
+            thread::spawn(move || drop(sender.send((sentinels.master_by(&address), address))));
         }
-        Err(ConnectionError::Unreachable(format!("no Sentinel named the master ({})", reasons.join("; "))))
+        drop(sender);
+        let mut votes = BTreeMap::<String, usize>::new();
+        let mut opinions = BTreeSet::new();
+        for (answer, sentinel) in answers {
+            opinions.insert(format!("{sentinel}: {}", answer.as_ref().unwrap_or_else(|reason| reason)));
+            let Ok(master) = answer else { continue };
+            let count = votes.entry(master.clone()).or_default();
+            *count += 1;
+            if 2 * *count > self.addresses.len() {
+                return Ok(master);
+            }
+        }
+        let total: usize = votes.values().sum();
+        let opinions = Vec::from_iter(opinions).join("; ");
+        votes.into_iter().find(|(_, count)| 2 * count > total).map(|(master, _)| master).ok_or_else(|| {
+            ConnectionError::Unreachable(match total {
+                0 => format!("no Sentinel named the master ({opinions})"),
+                _ => format!(
+                    "the Sentinels disagree about the master ({opinions}): wait for the failover to end, or \
+                     correct the stale ones"
+                ),
+            })
+        })
+    }
+
+    fn master_by(&self, sentinel: &str) -> Result<String, String> {
+        let reply = <[Reply; 2]>::try_from(self.ask(sentinel, "GET-MASTER-ADDR-BY-NAME")?);
+        let [host, port] = reply.map_err(|_| "unexpected reply")?;
+        Ok(join_address(&text(host), &text(port)))
     }
 
     /// Returns every replica that a Sentinel lists, even if it's down.

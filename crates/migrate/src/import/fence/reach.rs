@@ -8,25 +8,33 @@ use pontoon_resp::Reply;
 use super::Session;
 use crate::{
     args::{ImportArgs, Loss},
-    source::Source,
+    filter::Filter,
+    import::id::LinkId,
+    source::{CLIENT_NAME, Source},
 };
 
-/// A user that may write, and a database that one of its connections is using.
-type Writer = (String, u64);
+/// A connection whose user may write.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Writer {
+    user: String,
+    database: u64,
+    /// Whether it's known to use its database. Monitors and administrators stay in database 0 too.
+    is_application: bool,
+}
 
-/// `imported` has the source's numbers, and is empty if the import takes all databases.
-pub(in crate::import) fn check(source: &Source, imported: &[u64], args: &ImportArgs) -> Result<(), String> {
+pub(in crate::import) fn check(source: &Source, import: &LinkId, args: &ImportArgs) -> Result<(), String> {
+    let imported = &import.databases;
     let is_imported = |database: &u64| imported.is_empty() || imported.contains(database);
     if !args.fence_users.is_empty() {
         if args.accept_loss.contains(&Loss::Writes) {
             return Ok(());
         }
         let is_missed =
-            |(user, database): &&Writer| is_imported(database) && !args.fence_users.contains(user);
+            |writer: &&Writer| is_imported(&writer.database) && !args.fence_users.contains(&writer.user);
         let writers = Session::open(source)?.writers().map_err(|error| {
             format!("{error}. If no other user writes to the imported keys, add --accept-loss writes")
         })?;
-        if let Some((user, database)) = writers.iter().find(is_missed) {
+        if let Some(Writer { user, database, .. }) = writers.iter().find(is_missed) {
             return Err(format!(
                 "a client of the user {user:?} is using database {database} of {source}, and could still write \
                  to it (see CLIENT LIST). Add that user to --fence-users, or close its connections. If it \
@@ -36,7 +44,8 @@ pub(in crate::import) fn check(source: &Source, imported: &[u64], args: &ImportA
     } else if args.fence && !imported.is_empty() {
         let mut session = Session::open(source)?;
         let mut others = BTreeSet::from_iter(used_databases(session.call(&["INFO", "keyspace"])?));
-        others.extend(session.writers()?.into_iter().map(|(_, database)| database));
+        let applications = session.writers()?.into_iter().filter(|writer| writer.is_application);
+        others.extend(applications.map(|writer| writer.database));
         others.retain(|database| !is_imported(database));
         if !others.is_empty() {
             return Err(format!(
@@ -45,6 +54,11 @@ pub(in crate::import) fn check(source: &Source, imported: &[u64], args: &ImportA
                 name_target(&Vec::from_iter(others))
             ));
         }
+    } else if args.fence && import.filter_fingerprint != Filter::default().fingerprint() {
+        return Err(format!(
+            "--fence would also stop all writes to the keys of {source} that this import skips. Use \
+             --fence-users, or --fence-all if no one needs to write them any more"
+        ));
     }
     Ok(())
 }
@@ -52,28 +66,34 @@ pub(in crate::import) fn check(source: &Source, imported: &[u64], args: &ImportA
 impl Session<'_> {
     fn writers(&mut self) -> Result<BTreeSet<Writer>, String> {
         let commands = self.commands()?;
-        let active = |line: &str| {
-            let field = |name| line.split(' ').find_map(|pair| pair.strip_prefix(name));
-            let user = field("user=").unwrap_or("default");
-            let (database, command) = (field("db=")?.parse().ok()?, field("cmd=")?);
-            // Replicas, Sentinels and monitors are in database 0 too, so there, only an application's
-            // last command gives it away. That may be its pool's health check.
-            let is_sentinel = field("name=").is_some_and(|name| name.starts_with("sentinel-"));
-            let is_health_check = command == "ping" && field("flags=") == Some("N") && !is_sentinel;
-            let is_in_use = database != 0 || is_health_check || commands.uses_keys(command);
-            is_in_use.then_some((user.to_string(), database))
-        };
         let clients = text(self.call(&["CLIENT", "LIST"])?);
+        let parse = |line: &str| {
+            let field = |name| line.split(' ').find_map(|pair| pair.strip_prefix(name)).unwrap_or_default();
+            let (name, command) = (field("name="), field("cmd="));
+            // The flag `S` marks a replica.
+            if field("flags=").contains('S') || name.starts_with("sentinel-") || name == CLIENT_NAME {
+                return None;
+            }
+            // Redis 5 has no users.
+            let user = Some(field("user=")).filter(|user| !user.is_empty()).unwrap_or("default").to_string();
+            let unreadable = |_| format!("{} sent an unexpected reply to CLIENT LIST", self.source);
+            Some(field("db=").parse().map_err(unreadable).map(|database| {
+                // A pool's last command may be its health check.
+                let is_application = database != 0 || command == "ping" || commands.uses_keys(command);
+                Writer { user, database, is_application }
+            }))
+        };
+        let connections: BTreeSet<Writer> = clients.lines().filter_map(parse).collect::<Result<_, _>>()?;
         let mut writers = BTreeSet::new();
-        for (user, database) in clients.lines().filter_map(active).collect::<BTreeSet<Writer>>() {
-            let may_write = match self.call(&["ACL", "GETUSER", &user]) {
+        for connection in connections {
+            let user = &connection.user;
+            let may_write = match self.call(&["ACL", "GETUSER", user]) {
                 Ok(Reply::Nil) => false,
-                Ok(rules) => !matches!(commands.deny(&user, rules), Ok(None)),
-                // Redis 5 has no users.
+                Ok(rules) => !matches!(commands.deny(user, rules), Ok(None)),
                 Err(_) => true,
             };
             if may_write {
-                writers.insert((user, database));
+                writers.insert(connection);
             }
         }
         Ok(writers)

@@ -6,6 +6,10 @@ use pontoon_resp::Reply;
 use super::Change;
 use crate::reader::{CommandInfo, array, fields};
 
+/// The fields of `ACL GETUSER` that are read below, or can't allow a command.
+const KNOWN_FIELDS: [&str; 7] =
+    ["flags", "passwords", "commands", "keys", "channels", "databases", "selectors"];
+
 /// All commands of a server.
 pub(super) struct Commands(pub(super) Vec<CommandInfo>);
 
@@ -21,6 +25,16 @@ impl Commands {
     pub(super) fn deny(&self, name: &str, user: Reply) -> Result<Option<Change>, &'static str> {
         let unreadable = "has rules that can't be read";
         let mut user = fields(user).ok_or(unreadable)?;
+        match user.remove("roles").map(array) {
+            Some(Some(roles)) if !roles.is_empty() => {
+                return Err("has a role, which may allow writes. Remove it");
+            }
+            Some(None) => return Err(unreadable),
+            _ => {}
+        }
+        if !user.keys().all(|field| KNOWN_FIELDS.contains(&field.as_str())) {
+            return Err(unreadable);
+        }
         for selector in user.remove("selectors").and_then(array).unwrap_or_default() {
             let rules = fields(selector).and_then(|mut selector| selector.remove("commands"));
             if self.allowed_by(&text(rules.ok_or(unreadable)?)).next().is_some() {
@@ -32,13 +46,18 @@ impl Commands {
             return Ok(None);
         }
         let start = || ["ACL", "SETUSER", name].into_iter().map(String::from);
-        let narrowed = format!("{rules} -@write");
-        let others = self.allowed_by(&narrowed).map(|command| format!("-{}", command.name));
         Ok(Some(Change {
-            command: start().chain(["-@write".into()]).chain(others).collect(),
+            command: start().chain(self.denials(&rules)).collect(),
             // The rules begin with +@all or -@all, so they replace the present ones.
             undo: start().chain(rules.split_whitespace().map(String::from)).collect(),
         }))
+    }
+
+    /// Returns the rules that deny all writes if they follow these.
+    pub(super) fn denials(&self, rules: &str) -> Vec<String> {
+        let narrowed = format!("{rules} -@write");
+        let others = self.allowed_by(&narrowed).map(|command| format!("-{}", command.name));
+        ["-@write".into()].into_iter().chain(others).collect()
     }
 
     /// Returns the writes that these rules allow. The last rule that names a command decides.
