@@ -67,7 +67,9 @@ impl ServerCertVerifier for Pinned {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        // rustls verifies with a bare key only the schemes that TLS 1.3 has kept.
         verify_tls12_signature(message, certificate, signature, &self.algorithms)
+            .or_else(|_| self.verify_tls13_signature(message, certificate, signature))
     }
 
     fn verify_tls13_signature(
