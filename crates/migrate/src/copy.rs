@@ -25,7 +25,7 @@ pub use self::{
 };
 pub use crate::reader::{Words, on_key, quoted};
 use crate::{
-    args::CopyArgs,
+    args::{CopyArgs, Loss},
     reader::{Head, Reader},
     scan::Scanner,
     source::Source,
@@ -101,7 +101,8 @@ pub fn run(args: &CopyArgs) -> Result<(), Failure> {
     });
     let Copier { copied, existing, failed, fired, .. } = copier;
     let failed = failed + fired;
-    let has_losses = !scanner.losses.is_empty();
+    // The manual says that a large stream loses its idempotent ids.
+    let has_losses = scanner.losses.iter().any(|loss| *loss != Loss::Ids);
     drop(progress);
     print_line(format_args!("keys copied: {copied}, skipped (already exist): {existing}, failed: {failed}"));
     result?;

@@ -19,8 +19,6 @@ pub mod args;
 
 mod filter;
 
-mod product;
-
 mod source;
 
 mod reader;

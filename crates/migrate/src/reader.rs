@@ -24,9 +24,9 @@ use pontoon_kv::ValueType;
 use pontoon_resp::{ErrorCode, Protocol, Reply, ReplyParser, cluster::SlotRange, encode, encode_request};
 
 pub(crate) use self::commands::CommandInfo;
-use crate::{
+use crate::source::{
+    Source,
     product::{Product, info_fields},
-    source::Source,
 };
 
 /// Time limit for each reply.
@@ -294,12 +294,19 @@ impl Reader {
                 self.name
             )));
         }
-        Ok(named
-            .iter()
-            .chain(&[0])
-            .map(|database| (*database, 0))
-            .chain(listed.unwrap_or_default())
-            .collect())
+        let mut databases = listed.unwrap_or_default();
+        databases.entry(0).or_default();
+        for database in named {
+            if !databases.contains_key(database) && self.has_database(*database)? {
+                databases.insert(*database, 0);
+            }
+        }
+        Ok(databases)
+    }
+
+    fn has_database(&mut self, database: u64) -> Result<bool, Failure> {
+        let selects = [database, self.database].map(|number| words(&["SELECT", &number.to_string()]));
+        Ok(!matches!(&self.replies(selects)?[0], Reply::Error(error) if error.contains("out of range")))
     }
 
     /// Returns `None` if a database's line has an unknown form.

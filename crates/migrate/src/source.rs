@@ -1,6 +1,7 @@
 //! Connects to a migration source, which is a running Redis or Valkey server.
 
 mod pin;
+pub(crate) mod product;
 mod sentinel;
 
 use std::{

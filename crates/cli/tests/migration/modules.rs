@@ -15,6 +15,7 @@ use super::{
     encode::{commands, expiry, file, key, payload, string},
     import_files::{expect, import},
     import_link::Importer,
+    losses::needs_consent,
     pontoon,
     server::Program,
     start_cluster,
@@ -237,6 +238,6 @@ fn a_scan_reads_a_key_whose_dump_format_is_unknown() {
         }
         reply => reply,
     });
-    pontoon(&cluster, &["import", &url(later), "--scan"]).expect(0, &[]);
+    needs_consent(&cluster, &["import", &url(later), "--scan"], "encodings");
     expect(&cluster, &[("HGETALL hash", "a 1"), ("PEXPIRETIME hash", LATER)]);
 }

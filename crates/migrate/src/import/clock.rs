@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use pontoon_cli_support::{remote::import::text, terminal::failure::Failure};
 
 use super::cluster::ImportClient;
-use crate::{product::info_fields, reader::Reader, source::Source};
+use crate::{
+    reader::Reader,
+    source::{Source, product::info_fields},
+};
 
 const SECONDS_MAX: i64 = 5;
 

@@ -24,9 +24,11 @@ use pontoon_resp::Reply;
 
 use self::users::Commands;
 use crate::{
-    product::{Product, info_fields},
     reader::CommandInfo,
-    source::{Source, join_address},
+    source::{
+        Source, join_address,
+        product::{Product, info_fields},
+    },
 };
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);

@@ -17,9 +17,8 @@ use super::{check::Checked, clock, cluster::ImportClient, metadata::Plan};
 use crate::{
     args::{ImportArgs, Loss, Losses},
     filter::Filter,
-    product::Product,
     reader::{Reader, words},
-    source::Source,
+    source::{Source, product::Product},
 };
 
 const EVENTS: &str = "notify-keyspace-events";

@@ -9,8 +9,8 @@ use super::{Commands, Scanner};
 use crate::{
     args::Loss,
     filter::Filter,
-    product::Product,
     reader::{Reader, Words, array, counted, fields, is_unknown, on_key, quoted, text, texts, words},
+    source::product::Product,
 };
 
 const HIDDEN_ALIASES: &str = "may have aliases that can't be copied, because listing them takes Redis 8.10 \
