@@ -329,7 +329,7 @@ impl<'a> Session<'a> {
             };
             match change.map_err(|reason| format!("the user {name:?} of {source} {reason}"))? {
                 Some(change) => changes.push(change),
-                None if self.may_write(name) => {
+                None if self.may_write(name)? => {
                     return Err(format!(
                         "ACL DRYRUN shows that the user {name:?} of {source} can write, although its rules seem \
                          to deny that. Remove whatever else grants it writes"
@@ -341,12 +341,16 @@ impl<'a> Session<'a> {
         Ok(changes)
     }
 
-    /// Asks the server itself, if it allows that. A refusal of the key shows that the command is allowed.
-    fn may_write(&mut self, user: &str) -> bool {
-        let Ok(verdict) = self.call(&["ACL", "DRYRUN", user, "SET", "key", "value"]).map(text) else {
-            return false;
+    /// Asks the server whether a user may write. Returns false if it refuses the question, and
+    /// fails if it doesn't answer. A refusal of the key shows that the command is allowed.
+    fn may_write(&mut self, user: &str) -> Result<bool, String> {
+        let request = ["ACL", "DRYRUN", user, "SET", "key", "value"];
+        let verdict = match self.connection.call(&request, Instant::now() + CALL_TIMEOUT) {
+            Ok(Reply::Error(_)) => return Ok(false),
+            Ok(verdict) => text(verdict),
+            Err(error) => return Err(format!("{} didn't answer ACL DRYRUN ({error})", self.source)),
         };
         // Valkey checks the database before the command.
-        !verdict.ends_with("to run the 'set' command") && !verdict.contains(" to access database ")
+        Ok(!verdict.ends_with("to run the 'set' command") && !verdict.contains(" to access database "))
     }
 }
