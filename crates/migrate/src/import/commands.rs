@@ -334,8 +334,8 @@ fn use_public_name(words: &mut Words) {
     }
 }
 
-/// Removes what Redis 8.8 accepts and replicates, although it's a syntax error elsewhere: `XX` next to
-/// a comparison in `SET`, and an expiry option of `MSETEX` that a later one overrides.
+/// Removes the options that only Redis 8.8 accepts and replicates: `XX` next to a comparison in
+/// `SET`, and an expiry time of `MSETEX` that a later one overrides.
 fn remove_redundant_options(name: &[u8], words: &mut Words) {
     let first = match (name, words.get(1).and_then(|count| unsigned(count).ok())) {
         (b"set", _) if words.len() > 5 => 3,

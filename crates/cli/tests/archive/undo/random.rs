@@ -351,7 +351,8 @@ impl Request {
 }
 
 impl Damaged {
-    /// Whether the key is missing as before, and left alone only because it may have handed out something.
+    /// Whether the key is missing as before, and left alone only because it may have handed out
+    /// something.
     fn has_come_and_gone(&self, now: &str) -> bool {
         self.before.is_empty()
             && now.is_empty()
