@@ -1,7 +1,7 @@
 //! The keys of the [writes that the log has deferred](pontoon_kv::Machine::deferred_writes).
 //!
 //! Such a write has ended without effect, and its connection submits it again after a large read.
-//! It still arrived before the reads that were waiting for it, so they keep waiting.
+//! The write still arrived before the reads that were waiting for it, so they keep waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 
